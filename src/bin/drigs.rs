@@ -72,6 +72,9 @@ fn is_role(args: &[OsString], has_join_env: bool) -> bool {
     let args: Vec<&str> = args.iter().skip(1).filter_map(|arg| arg.to_str()).collect();
     let Some((role, rest)) = args.split_first() else { return false };
     match *role {
+        "controller" | "machine" if matches!(rest, ["list" | "create" | "set" | "delete", ..]) => {
+            false
+        }
         "controller" | "server" | "lab" | "init" | "join" | "leave" | "machine" => true,
         "worker" => is_agent(rest, has_join_env),
         _ => false,
@@ -86,6 +89,8 @@ fn is_agent(args: &[&str], has_join_env: bool) -> bool {
         "stop-all" | "sweep" | "cleanup" => true,
         "-h" | "--help" => has_join_env,
         _ if args.iter().any(is_join) => true,
+        // `list` and `delete` can be values of the agent's flags, but these flags are the client's.
+        "-o" | "--output" | "-H" | "--stale" | "--no-header" | "--deadline" => false,
         _ => first.starts_with('-') && !args.iter().any(is_verb),
     }
 }
@@ -116,6 +121,9 @@ mod tests {
         check("drigs worker --stale forget w3", true, false);
         check("drigs worker -o json resume w3", false, false);
         check("drigs worker -o json remove w3", true, false);
+        check("drigs worker -o json list", true, false);
+        check("drigs worker --name list", true, true);
+        check("drigs controller list", false, false);
         check("drigs worker dry w3", true, false);
         check("drigs worker --help", false, false);
     }

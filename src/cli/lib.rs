@@ -22,7 +22,7 @@ use std::{
     process::ExitCode,
 };
 
-use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 
 #[cfg(any(feature = "testing", fuzzing))]
 pub use self::slurm::fuzz as fuzz_slurm;
@@ -35,7 +35,7 @@ use self::{
     job::{explain, inspect, job_actions, jobs, logs, rerun, results, run, submit, update, wait},
     monitor::{dashboard, events, gpus, status, top, usage, utilization, workers},
     scheduling::{queues, rules, share, simulate},
-    setup::{doctor, help, login, whoami},
+    setup::{aliases, doctor, help, login, whoami},
 };
 use self::{
     context::{
@@ -75,13 +75,10 @@ struct Arguments {
 
 const EXAMPLES: &str = "\
 Examples:
-  drigs submit -G 1 -t 4h -- python train.py
-  drigs submit job.yaml --wait
-  drigs jobs --watch
-  drigs explain 12
-  drigs logs -f 12
-
-Run `drigs help COMMAND` for details about a command.";
+  drigs run --project -G 1 -- python train.py
+  drigs submit --project -G 1 --sweep lr=0.1,0.01 -- python train.py --lr {lr}
+  drigs results --sort loss
+  drigs logs -f 12";
 
 #[derive(Debug, Subcommand)]
 enum Command {
@@ -89,13 +86,14 @@ enum Command {
     Submit(Box<submit::SubmitArgs>),
     /// Submit a job, follow its output and exit with its exit code
     #[command(override_usage = run::USAGE, after_help = run::EXAMPLES)]
+    #[command(after_long_help = format!("{}\n\n{}", run::EXAMPLES, run::DETAILS))]
     Run(Box<submit::SubmitArgs>),
     /// Submit an earlier job again, with the same code and versions
     Rerun(Box<rerun::RerunArgs>),
     /// Start an interactive shell on a worker
     Shell(Box<shell::ShellArgs>),
     /// List jobs
-    #[command(visible_alias = "queue")]
+    #[command(alias = "ps")]
     Jobs(jobs::JobsArgs),
     /// Show details of a job, task or worker
     #[command(visible_alias = "describe")]
@@ -105,11 +103,12 @@ enum Command {
     Explain(explain::ExplainArgs),
     /// Print a job's output
     Logs(logs::LogsArgs),
-    /// Show the parameters and results of a job's tasks
+    /// Show the parameters and results of the tasks of jobs
     Results(results::ResultsArgs),
     /// Wait for jobs to finish and exit with their exit code
     Wait(wait::WaitArgs),
     /// Cancel jobs or tasks
+    #[command(alias = "kill")]
     Cancel(job_actions::CancelArgs),
     /// Prevent waiting jobs from starting
     Hold(job_actions::JobTargets),
@@ -120,34 +119,48 @@ enum Command {
     /// Change the time limit, queue, resources or other settings of jobs
     Update(Box<update::UpdateArgs>),
     /// List workers
-    #[command(visible_alias = "nodes")]
+    #[command(alias = "nodes")]
     Workers(Watch),
-    /// Run, drain, resume or remove a worker
-    Worker(workers::WorkerArgs),
+    /// Run, list, drain, resume or delete workers
+    #[command(subcommand, after_help = workers::AGENT_HELP)]
+    Worker(workers::Action),
     /// List GPUs and their allocations
     Gpus(gpus::GpusArgs),
+    /// List, create, change or delete queues
+    #[command(subcommand)]
+    Queue(queues::Action),
     /// List queues
+    #[command(hide = true)]
     Queues(Watch),
     /// Create, update or delete a queue
+    #[command(hide = true)]
     QueueSet(queues::QueueSetArgs),
     /// Show or set the scheduling policy
     Policy(rules::PolicyArgs),
     /// Show or set user quotas
+    #[command(alias = "quotas")]
     Quota(rules::QuotaArgs),
     /// Show the fair-share standing of users and queues
     Share(Watch),
+    /// List, create or delete reservations of workers
+    #[command(subcommand)]
+    Reservation(rules::ReservationAction),
     /// Create or cancel a reservation of workers
+    #[command(hide = true)]
     Reserve(rules::ReserveArgs),
     /// List reservations
+    #[command(hide = true)]
     Reservations,
-    /// Add, list or remove users
-    User(user::UserArgs),
+    /// List, create or delete users
+    #[command(subcommand)]
+    User(user::Action),
     /// Show your user name and role in the cluster
     Whoami,
     /// Open the dashboard in your browser, signed in
     Dashboard(dashboard::DashboardArgs),
     /// Manage access tokens
-    Token(token::TokenArgs),
+    #[command(subcommand)]
+    Token(token::TokenAction),
     /// Show a live view of workers, GPUs and jobs
     Top(top::TopArgs),
     /// Show a cluster summary
@@ -163,7 +176,8 @@ enum Command {
     /// Report GPU and CPU usage, or export a job trace
     Usage(usage::UsageArgs),
     /// Manage controllers, certificates and backups
-    Cluster(cluster::ClusterArgs),
+    #[command(subcommand)]
+    Cluster(cluster::Action),
     /// Run a command in a running job
     Exec(exec::ExecArgs),
     /// Connect to a running job with OpenSSH
@@ -198,7 +212,8 @@ enum Command {
     /// Show or change cluster settings
     Settings(settings::SettingsArgs),
     /// Manage the webhooks and mail servers that receive notifications
-    Notify(notify::NotifyArgs),
+    #[command(subcommand)]
+    Notify(notify::NotifyAction),
     /// Save a cluster's addresses and your token
     Login(login::LoginArgs),
     /// Install Slurm's commands, such as sbatch and srun, for this cluster
@@ -225,17 +240,20 @@ pub fn main(
     doctor: &dyn Doctor,
     roles: &clap::Command,
 ) -> ExitCode {
-    let client = || help::grouped(Arguments::command(), roles);
-    let tree = || help::all_commands(client(), roles.clone());
-    let (args, warning) =
-        submit::separate_script_args(args.into_iter().collect(), Arguments::command());
+    let client = |is_short| help::grouped(Arguments::command(), roles, is_short);
+    let tree = || help::all_commands(client(false), roles.clone());
+    let mut root = Arguments::command();
+    root.build();
+    let (args, warning) = match aliases::expand(args.into_iter().collect(), &root) {
+        Ok(args) => submit::separate_script_args(args, root),
+        Err(failure) => return report(&failure),
+    };
     if let Some(warning) = warning {
         let _ = writeln!(io::stderr(), "drigs: warning: {}", sanitize(&warning));
     }
-    let matches = help::with_program_name(client(), "drigs").try_get_matches_from(args);
-    let arguments = match matches.and_then(|mut it| Arguments::from_arg_matches_mut(&mut it)) {
+    let arguments: Arguments = match parse_with("drigs", args, &client) {
         Ok(arguments) => arguments,
-        Err(error) => return report_usage("drigs", &error),
+        Err(code) => return code,
     };
     let result = match &arguments.command {
         Command::Help { command } => help::print(tree(), command),
@@ -249,15 +267,14 @@ pub fn main(
         Command::SshProxy { .. } => run(arguments, offline, doctor).inspect_err(ssh_proxy::report),
         _ => run(arguments, offline, doctor),
     };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            if !failure.message.is_empty() {
-                let _ = writeln!(io::stderr(), "drigs: {}", sanitize(&failure.message));
-            }
-            ExitCode::from(failure.code)
-        }
+    result.map_or_else(|failure| report(&failure), |()| ExitCode::SUCCESS)
+}
+
+fn report(failure: &Failure) -> ExitCode {
+    if !failure.message.is_empty() {
+        let _ = writeln!(io::stderr(), "drigs: {}", sanitize(&failure.message));
     }
+    ExitCode::from(failure.code)
 }
 
 /// Runs `drigs lab`, which manages a local test cluster.
@@ -282,23 +299,35 @@ pub fn parse<P: Parser>(
     program: &str,
     args: impl IntoIterator<Item = OsString>,
 ) -> Result<P, ExitCode> {
-    let matches = help::with_program_name(P::command(), program).try_get_matches_from(args);
-    let parsed = matches.and_then(|mut it| P::from_arg_matches_mut(&mut it));
-    parsed.map_err(|error| report_usage(program, &error))
+    parse_with(program, args.into_iter().collect(), &|_| P::command())
 }
 
-/// Prints help or a usage error, and returns the exit code.
-fn report_usage(program: &str, error: &clap::Error) -> ExitCode {
-    if !error.use_stderr() {
-        let _ = error.print();
-        return ExitCode::SUCCESS;
-    }
-    use clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand as NoCommand;
-    let _ = match error.kind() {
-        NoCommand => error.print(),
-        _ => writeln!(io::stderr(), "{program}: {}", spec::one_line_error(error)),
+/// Like [`parse`]. The argument of `command` says whether the result is for the short help.
+fn parse_with<P: Parser>(
+    program: &str,
+    mut args: Vec<OsString>,
+    command: &dyn Fn(bool) -> clap::Command,
+) -> Result<P, ExitCode> {
+    use clap::error::ErrorKind::{
+        DisplayHelp, DisplayHelpOnMissingArgumentOrSubcommand as NoArguments, MissingSubcommand,
     };
-    ExitCode::from(code::USAGE)
+    let matches = help::with_program_name(command(false), program).try_get_matches_from(&args);
+    matches.and_then(|mut it| P::from_arg_matches_mut(&mut it)).map_err(|mut error| {
+        let is_failure = error.use_stderr();
+        let lacks_command = matches!(error.kind(), NoArguments | MissingSubcommand);
+        args.extend(lacks_command.then(|| OsString::from("-h")));
+        let flag = args.iter().find(|it| *it == "-h" || *it == "--help");
+        if lacks_command || (error.kind() == DisplayHelp && flag.is_some_and(|it| it == "-h")) {
+            let short = help::shortened(command(true), program).try_get_matches_from(&args);
+            error = short.err().filter(|it| it.kind() == DisplayHelp).unwrap_or(error);
+        }
+        let _ = match (is_failure, lacks_command) {
+            (false, _) => error.print(),
+            (true, true) => write!(io::stderr(), "{error}"),
+            (true, false) => writeln!(io::stderr(), "{program}: {}", spec::one_line_error(&error)),
+        };
+        ExitCode::from(if is_failure { code::USAGE } else { 0 })
+    })
 }
 
 fn run(arguments: Arguments, offline: &dyn Offline, doctor: &dyn Doctor) -> Result<(), Failure> {
@@ -336,10 +365,10 @@ fn run(arguments: Arguments, offline: &dyn Offline, doctor: &dyn Doctor) -> Resu
     let user = connection.user.clone();
     let remote = Some((client, &connection));
     let retrying = outage::RetryingClient::new(client.clone());
-    let outlasts_outages = matches!(
-        arguments.command,
-        Command::Run(_) | Command::Shell(_) | Command::Exec(_) | Command::Worker(_)
-    );
+    let outlasts_outages = match &arguments.command {
+        Command::Worker(action) => !matches!(action, workers::Action::List(_)),
+        other => matches!(other, Command::Run(_) | Command::Shell(_) | Command::Exec(_)),
+    };
     let api: &dyn Api = if outlasts_outages { &retrying } else { client };
     let session = Session { api, connect_to, screen, user, consistency, offline, doctor, remote };
     let may_be_offline = matches!(
@@ -377,11 +406,13 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
         Command::Workers(args) => workers::list(args, session).await,
         Command::Worker(args) => workers::act(args, session).await,
         Command::Gpus(args) => gpus::run(args, session).await,
+        Command::Queue(action) => queues::run(action, session).await,
         Command::Queues(args) => queues::list(args, session).await,
         Command::QueueSet(args) => queues::set(args, session).await,
         Command::Policy(args) => rules::policy(args, session).await,
         Command::Quota(args) => rules::quota(args, session).await,
         Command::Share(args) => share::run(args, session).await,
+        Command::Reservation(action) => rules::reservation(action, session).await,
         Command::Reserve(args) => rules::reserve(args, session).await,
         Command::Reservations => rules::reservations(session).await,
         Command::User(args) => user::run(args, session).await,

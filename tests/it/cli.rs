@@ -2,6 +2,8 @@
 
 mod help;
 mod mistakes;
+mod names;
+mod spellings;
 
 use std::{
     fs,
@@ -23,6 +25,7 @@ static LAB: Mutex<Weak<Lab>> = Mutex::new(Weak::new());
 /// A user of the shared cluster, with a private working directory.
 pub struct User {
     lab: Arc<Lab>,
+    token: String,
     dir: TempDir,
 }
 
@@ -34,7 +37,11 @@ impl User {
             Arc::new(Lab::start(&["--workers", "2", "--cpus", "8", "--lease", "4s"]))
         });
         *shared = Arc::downgrade(&lab);
-        User { lab, dir: tempfile::tempdir().expect("a temporary directory") }
+        User {
+            token: lab.token.clone(),
+            lab,
+            dir: tempfile::tempdir().expect("a temporary directory"),
+        }
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -53,7 +60,7 @@ impl User {
             .args(arguments)
             .current_dir(self.dir.path())
             .env("DRIGS_CONTROLLERS", &self.lab.controllers)
-            .env("DRIGS_TOKEN", &self.lab.token)
+            .env("DRIGS_TOKEN", &self.token)
             .env("DRIGS_CONFIG", "/dev/null")
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -330,7 +337,7 @@ fn script_directives_and_job_files_set_options() {
 fn workers_can_be_drained_resumed_and_forgotten() {
     // Use a separate cluster: concurrent tests count the shared one's workers.
     let lab = Arc::new(Lab::start(&["--controllers", "1", "--workers", "1", "--lease", "4s"]));
-    let user = User { lab, dir: tempfile::tempdir().unwrap() };
+    let user = User { token: lab.token.clone(), lab, dir: tempfile::tempdir().unwrap() };
     let status = |name: &str| {
         let all = user.json(&["workers"]);
         let all = all.as_array().expect("a list").clone();
@@ -389,12 +396,12 @@ fn a_watch_ends_with_ctrl_c() {
 #[test]
 fn help_completions_and_the_lab() {
     let user = User::new();
-    let verbs = "submit jobs inspect explain logs wait cancel hold release requeue update workers worker gpus queues \
-        queue-set status cluster completions lab server controller";
+    let verbs = "submit jobs inspect explain logs wait cancel hold release requeue update workers worker gpus queue \
+        reservation status cluster completions lab server controller";
     let deeper =
         ["worker drain", "worker resume", "worker forget", "cluster add", "cluster remove"];
     let more = ["cluster status", "cluster transfer-leader", "lab stop", "lab start", "lab status"];
-    for verb in verbs.split_whitespace().chain(deeper).chain(more) {
+    for verb in verbs.split_whitespace().chain(deeper).chain(more).chain(["queues", "queue-set"]) {
         let words: Vec<&str> = verb.split(' ').chain(["--help"]).collect();
         let help = user.stdout(&words);
         assert!(help.contains("Usage:") && help.contains("--"), "{verb}:\n{help}");

@@ -69,7 +69,7 @@ class Setup(MachinesTest):
         self.refused(b, "cannot reach 127.0.0.1:7070", "join", self.line, "--address=127.0.0.1")
         self.assertIn("you are not logged in", b.error("status", "--deadline=1s"))
         self.assertIn("omit sudo", a.error("status", root=True))
-        self.assertIn("`drigs user add NAME`", b.error("login", once))
+        self.assertIn("`drigs user create NAME`", b.error("login", once))
         self.refused(b, "truncated", "join", self.line[:-9])
         self.refused(b, "is for `drigs login`", "join", a.drigs("user", "add", "ann").stdout.split()[-1])
         self.refused(b, "only for workers", "join", once, "--controller")

@@ -18,6 +18,8 @@ import drigs
 
 # These depend on the machine's cgroups, or on when the job was measured.
 VARYING_FIELDS = (".confinement.", ".isolation.", ".metrics.")
+# Released spellings that no help lists.
+HIDDEN_COMMANDS = "queues,queue-set,reserve,reservations,cluster init,token revoke,user add,user remove,worker forget"
 
 
 def cli(*words, stdin=""):
@@ -27,7 +29,7 @@ def cli(*words, stdin=""):
 def commands(*path):
     """Yields every subcommand with each of its flags."""
     name = " ".join(("drigs", *path))
-    text = cli(*path, "-h")
+    text = cli(*path, "--help")
     yield name
     for short, long in re.findall(r"^ {2,6}(?:(-\w), )?(--[\w-]+)", text, re.MULTILINE):
         yield from (f"{name} {flag}" for flag in (short, long) if flag)
@@ -110,5 +112,6 @@ def http_api():
 
 if __name__ == "__main__":
     roles = (commands(*role.split()) for role in ("controller", "server", "lab", "worker --join=host:7070"))
-    parts = (commands(), *roles, slurm_options(), json_output(), python_package(), http_api())
+    hidden = (commands(*command.split()) for command in HIDDEN_COMMANDS.split(","))
+    parts = (commands(), *roles, *hidden, slurm_options(), json_output(), python_package(), http_api())
     print("\n".join(sorted({line for part in parts for line in part})))

@@ -70,6 +70,14 @@ class Uploads(OverlapTest):
         self.finish(dependent)
         wait_for("the copies to be deleted", lambda: not list(self.worker.data.glob("*/*/artifacts.tar")))
 
+    def test_a_job_that_only_uploads_leaves_its_node_idle_and_outlasts_a_cancellation(self):
+        with slow_link(self.worker):
+            job = self.submit("--artifacts", "data", *sh(WRITE))
+            self.wait_for_explanation(job, "GPUs are free")
+            self.assertEqual(self.cluster.drigs("slurm", "sinfo", "-hn", self.worker.name, "-o", "%t").stdout, "idle\n")
+            self.assertRegex(self.cluster.drigs("cancel", job).stderr, f"^asked to cancel {job}, .* still completes")
+        self.finish(job)
+
     def test_an_urgent_job_does_not_wait_for_a_checkpoint_and_the_resume_downloads_nothing(self):
         script = f"cd $DRIGS_CHECKPOINT_DIR; [ ! -e data ] || exit 0; {WRITE}; trap 'exit 1' TERM; echo saved; sleep 1000 & wait"
         with slow_link(self.worker):

@@ -29,7 +29,7 @@ class Users(ClusterTest):
             self.assertEqual([it["job_id"] for it in user.json("jobs", "--me")], [job])
         self.assertRegex(cy.drigs("slurm", "srun", DRIGS, "whoami").stdout, r"User +cy\nRole +user\nCredential +token of attempt")
         self.assertIsNotNone(self.users()["cy"]["expires_at"])
-        self.assertIn("drigs token revoke cy-", cluster.drigs("user", "add", "cy", "--role", "viewer").stderr)
+        self.assertIn("drigs token delete cy-", cluster.drigs("user", "add", "cy", "--role", "viewer").stderr)
         self.assertRegex(cluster.drigs("user", "list").stdout, r"\ncy +user +2 +never")
         for user, args, expected in [
             (ada, ["remove", "ada", "--yes"], "cannot remove yourself"),
@@ -62,7 +62,7 @@ class Users(ClusterTest):
         removal = cluster.spawn(DRIGS, "user", "remove", "ann", stdin=terminal, stderr=subprocess.PIPE)
         self.assertTrue(any("waiting for 1 job" in line for line in removal.stderr))
         removal.kill()
-        self.assertIn("first run `drigs user remove ann`", cluster.drigs("user", "add", "ann").stderr)
+        self.assertIn("first run `drigs user delete ann`", cluster.drigs("user", "add", "ann").stderr)
         self.assertNotIn("before", cluster.drigs("user", "add", "an").stderr)
         cluster.drigs("user", "remove", "ann", "--yes")
         self.assertEqual(cluster.state(running), "CANCELLED")

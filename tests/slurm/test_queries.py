@@ -79,6 +79,8 @@ class Listing(QueryTest):
         cluster = read("sinfo", "--all")
         states = [(node["name"], node["state"], node["gres_used"]) for node in cluster["nodes"]]
         self.assertEqual(states, [("worker-1", "idle", "gpu:t4:0"), ("worker-2", "mixed", "gpu:t4:1")])
+        used = self.cluster.out("sinfo", "-hN", "-O", "GresUsed:30").split()
+        self.assertEqual(used, ["gpu:t4:0(IDX:N/A)", "gpu:t4:1(IDX:0)"])
         groups = {group["node"]["state"][0]: group["nodes"]["nodes"] for group in cluster["sinfo"]}
         self.assertEqual(groups, {"IDLE": ["worker-1"], "MIXED": ["worker-2"]})
         self.assertTrue(cluster["sinfo"][0]["partition"]["maximums"]["time"]["infinite"])

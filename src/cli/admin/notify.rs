@@ -14,16 +14,10 @@ use drigs_client::api::{
 use drigs_core::level::WEBHOOK_FORMATS;
 use drigs_core::model::{DestinationSettings, UserName, WebhookFormat};
 
-#[derive(Args, Clone, Debug)]
-pub struct NotifyArgs {
-    #[command(subcommand)]
-    action: NotifyAction,
-}
-
 #[derive(Clone, Debug, Subcommand)]
-enum NotifyAction {
+pub enum NotifyAction {
     /// Create or replace a destination; reads its URL from standard input
-    #[command(after_help = SET_EXAMPLES)]
+    #[command(alias = "create", after_help = SET_EXAMPLES)]
     Set(SetArgs),
     /// List destinations with their backlog and last error
     List,
@@ -55,7 +49,7 @@ Examples:
   drigs notify set mail --all-users --from drigs@example.org --domains example.org < smtp-url";
 
 #[derive(Args, Clone, Debug)]
-struct SetArgs {
+pub struct SetArgs {
     /// Destination name, which users can give to `--notify-to`
     name: String,
     /// Catches a URL on the command line, which the parser's own error would print.
@@ -85,8 +79,8 @@ struct SetArgs {
     admins: Vec<String>,
 }
 
-pub async fn run(args: NotifyArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let (name, done, note) = match args.action {
+pub async fn run(action: NotifyAction, session: &mut Session<'_>) -> Result<(), Failure> {
+    let (name, done, note) = match action {
         NotifyAction::List => return list(session).await,
         NotifyAction::Set(args) => (set(args, session).await?, "set", "set destination"),
         NotifyAction::Test { name, to } => {

@@ -19,10 +19,12 @@ pub struct StorageArgs {
 #[derive(Clone, Debug, Subcommand)]
 enum Action {
     /// Show the space and health of each controller's storage (the default)
+    #[command(alias = "list")]
     Status,
     /// Show each user's stored data and quota
     Usage,
     /// Show or change quotas, retention and the size limit of --files
+    #[command(alias = "set")]
     Settings(SettingsArgs),
     /// Delete the stored data of finished jobs, and their directories on workers
     Delete {

@@ -13,19 +13,14 @@ use drigs_core::model::{
     Grant, Millis, Role, Timestamp, TokenChange, TokenHash, TokenName, UserName,
 };
 
-#[derive(Args, Clone, Debug)]
-pub struct TokenArgs {
-    #[command(subcommand)]
-    action: TokenAction,
-}
-
 #[derive(Clone, Debug, Subcommand)]
-enum TokenAction {
+pub enum TokenAction {
     /// Create a user token or a worker join token; it is printed only once
     Create(CreateArgs),
     /// List tokens
     List,
     /// Revoke tokens
+    #[command(name = "delete", alias = "revoke")]
     Revoke {
         /// Token names, as shown by `drigs token list`
         #[arg(required = true)]
@@ -34,7 +29,7 @@ enum TokenAction {
 }
 
 #[derive(Args, Clone, Debug)]
-struct CreateArgs {
+pub struct CreateArgs {
     /// User that the token authenticates, and that owns the jobs submitted with it
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
@@ -97,8 +92,8 @@ fn url(text: &str) -> Result<String, &'static str> {
     }
 }
 
-pub async fn run(args: TokenArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    match args.action {
+pub async fn run(action: TokenAction, session: &mut Session<'_>) -> Result<(), Failure> {
+    match action {
         TokenAction::Create(args) => create(args, session).await,
         TokenAction::List => {
             let tokens = session.api.tokens(session.consistency).await?;

@@ -12,6 +12,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::token::{self, PublicAddresses};
+use crate::context::pages;
 use crate::job::job_actions::cancel_in_batches;
 use crate::{Cell, Failure, Session, Table, setup::whoami};
 use drigs_client::api::{
@@ -28,19 +29,15 @@ const PAGE_SIZE: u32 = 1000;
 const CONCURRENT_CALLS: usize = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-#[derive(Args, Clone, Debug)]
-pub struct UserArgs {
-    #[command(subcommand)]
-    action: Action,
-}
-
 #[derive(Clone, Debug, Subcommand)]
-enum Action {
+pub enum Action {
     /// Create a token for a user, and print the user's `drigs login` line
+    #[command(name = "create", alias = "add")]
     Add(AddArgs),
     /// List the users who have tokens or stored data
     List,
     /// Revoke a user's tokens, cancel their jobs, and delete all that they own, also on the workers
+    #[command(name = "delete", alias = "remove")]
     Remove {
         /// User name
         #[arg(value_parser = name)]
@@ -52,7 +49,7 @@ enum Action {
 }
 
 #[derive(Args, Clone, Debug)]
-struct AddArgs {
+pub struct AddArgs {
     /// User name
     #[arg(value_parser = name)]
     name: UserName,
@@ -84,8 +81,8 @@ struct Owner<'a> {
     name: &'a UserName,
 }
 
-pub async fn run(args: UserArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    match args.action {
+pub async fn run(action: Action, session: &mut Session<'_>) -> Result<(), Failure> {
+    match action {
         Action::Add(args) => add(args, session).await,
         Action::List => list(session).await,
         Action::Remove { name, yes } => {
@@ -124,13 +121,13 @@ async fn add(args: AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let line = token::join_line(Audience::User, public, token, session)?;
     if !earlier.is_empty() {
         let names = earlier.iter().map(TokenName::as_str).collect::<Vec<_>>().join(" ");
-        session.screen.note(format!("note: {name} already exists; to end the earlier logins, run `drigs token revoke {names}`"));
+        session.screen.note(format!("note: {name} already exists; to end the earlier logins, run `drigs token delete {names}`"));
     }
     if !accounts.is_empty() && role > Role::Viewer {
-        session.screen.note(format!("note: the jobs of {name} run under the existing account `{name}` on {}, and can read its files; if that is another person, run `drigs token revoke {token_name}` and choose another name", accounts.join(", ")));
+        session.screen.note(format!("note: the jobs of {name} run under the existing account `{name}` on {}, and can read its files; if that is another person, run `drigs token delete {token_name}` and choose another name", accounts.join(", ")));
     }
     if is_reused {
-        session.screen.note(format!("note: {name} has submitted jobs before. This login gets their records, and {name}'s home on each worker; for another person, first run `drigs user remove {name}`"));
+        session.screen.note(format!("note: {name} has submitted jobs before. This login gets their records, and {name}'s home on each worker; for another person, first run `drigs user delete {name}`"));
     }
     let until = token::validity(expires);
     session.screen.note(format!("added {name} with the role {role}, {until}. Send this line privately; it will not be shown again:"));
@@ -296,16 +293,10 @@ impl Owner<'_> {
     /// Returns the unfinished jobs, and with `finished` also the others.
     async fn jobs(&self, finished: bool) -> Result<Vec<JobId>, Failure> {
         let user = Some(self.name.to_string());
-        let mut filter = JobFilter { user, finished, limit: PAGE_SIZE, ..JobFilter::default() };
-        let mut jobs = Vec::new();
-        loop {
-            let page = self.api.jobs(filter.clone(), Linearizable).await?;
-            jobs.extend(page.jobs.iter().filter(|it| it.user == *self.name).map(|it| it.job_id));
-            filter.before = page.next;
-            if page.next.is_none() {
-                return Ok(jobs);
-            }
-        }
+        let filter = JobFilter { user, finished, limit: PAGE_SIZE, ..JobFilter::default() };
+        let jobs = pages::jobs(self.api, filter, Linearizable);
+        let own = jobs.try_filter(|it| std::future::ready(it.user == *self.name));
+        Ok(own.map_ok(|it| it.job_id).try_collect().await?)
     }
 
     fn of_secrets(&self) -> SecretOwner {

@@ -81,11 +81,10 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_>) -> Result<(), Failu
             "`drigs shell` needs a terminal; in scripts, use `drigs run -- COMMAND`",
         ));
     }
-    for warning in args.spec.warnings() {
-        session.screen.note(format!("drigs: warning: {warning}"));
-    }
+    session.screen.warn(args.spec.warnings());
+    let flags = submit::read_flags(&args.spec, session.api).await?;
     // The placeholder command gives the job its default name.
-    let mut job = submit::read_command(vec!["shell".to_owned()], args.spec, &session.screen)?;
+    let mut job = submit::read_command(vec!["shell".to_owned()], flags, &session.screen)?;
     let has_many_ranks = parts(&job.spec).1 > 1;
     if job.spec.array.is_some() || (has_many_ranks && job.spec.container.is_some()) {
         return Err(Failure::usage(
@@ -115,9 +114,7 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_>) -> Result<(), Failu
     }
     let user = session.user.clone();
     let submitted = job.submit(session, |spec| request(spec, &user)).await?;
-    for warning in &submitted.warnings {
-        session.screen.note(format!("drigs: warning: {warning}"));
-    }
+    session.screen.warn(&submitted.warnings);
     let id =
         submitted.job_id.ok_or_else(|| Failure::failed("the controller returned no job ID"))?;
 

@@ -117,7 +117,7 @@ impl Connection {
         } else if self.login.is_some()
             && (says("no controller reachable") || says("no controller answered in time"))
         {
-            ". If the lab has other machines or addresses now, ask an admin for a new login (`drigs user add NAME`); on one of its machines, `sudo drigs join` finds the cause"
+            ". If the lab has other machines or addresses now, ask an admin for a new login (`drigs user create NAME`); on one of its machines, `sudo drigs join` finds the cause"
         } else if is_status && says("no controller could answer") {
             ". `--stale` shows the last known state. Start the missing machines; if they run, `sudo drigs join` there finds the cause; if they are gone for good, see `--recover` in `drigs help init`"
         } else {

@@ -2,6 +2,7 @@
 
 pub(crate) mod connect;
 pub(crate) mod failure;
+pub(crate) mod pages;
 pub(crate) mod platform;
 pub(crate) mod saved_login;
 pub(crate) mod session;

@@ -80,7 +80,7 @@ impl Upstream {
         let found = upstream.search().await.map_err(|causes| {
             let (name, remedy) = match port {
                 Port::Http => {
-                    ("HTTP port", "log in with a line from `drigs user add NAME --url URL`")
+                    ("HTTP port", "log in with a line from `drigs user create NAME --url URL`")
                 }
                 Port::Gateway => ("gateway", "use `drigs port-forward`"),
             };

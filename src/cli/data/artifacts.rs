@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use futures::{StreamExt as _, TryStreamExt as _};
 
+use crate::job::lookup::JobArg;
 use crate::screen::table::{Cell, Table};
 use crate::{Failure, Screen, Session};
 use drigs_client::api::TargetRef;
@@ -13,9 +14,9 @@ use drigs_core::model::{BlobKind, Bytes};
 
 #[derive(Args, Clone, Debug)]
 pub struct ArtifactsArgs {
-    /// A job, or one task of an array, such as 12.3
+    /// Job ID, task ID or name, such as 12, 12.3 or train [default: your last job]
     #[arg(value_name = "JOB")]
-    target: TargetRef,
+    target: Option<JobArg>,
     /// List only this file or directory
     path: Option<PathBuf>,
     /// Maximum number of entries to list
@@ -59,8 +60,9 @@ pub async fn earlier_attempts(
 }
 
 pub async fn run(args: ArtifactsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let target = args.target.unwrap_or_default().resolve(session).await?;
     let mut path = blob::relative_path(&args.path.unwrap_or_default())?;
-    let stored = args.stored.find(args.target, session).await?;
+    let stored = args.stored.find(target, session).await?;
     if !path.as_os_str().is_empty() {
         path = stored.select(&path).await?.1.path;
     } else if let Err(explanation) = stored.require_any() {

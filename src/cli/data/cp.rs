@@ -26,6 +26,7 @@ use self::{
     finished::{Attempts, Finished},
     worker::worker_sources,
 };
+use crate::job::lookup::JobArg;
 use crate::{
     Failure, Screen, Session, context::failure::code, data::artifacts::StoredArgs, screen::progress,
 };
@@ -44,9 +45,9 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Args, Clone, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct CpArgs {
-    /// A file or directory, relative to the job's working directory
+    /// A job's ID or name, and a file or directory relative to its working directory
     #[arg(value_name = "JOB[.TASK]:PATH", value_parser = parse_source)]
-    source: (TargetRef, String),
+    source: (JobArg, String),
     /// A new name, an existing directory, or `-` for standard output (a tar archive if PATH is a directory)
     #[arg(value_name = "DEST")]
     destination: PathBuf,
@@ -102,22 +103,22 @@ pub async fn run(args: CpArgs, session: &mut Session<'_>) -> Result<(), Failure>
 
 async fn copy_path(args: &CpArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let path = blob::relative_path(Path::new(&args.source.1))?;
-    let report = match copy_running(args, &path, session).await? {
+    let target = args.source.0.resolve(session).await?;
+    let report = match copy_running(target, args, &path, session).await? {
         Some(report) => report,
-        None => copy_finished(args, path, session).await?,
+        None => copy_finished(target, args, path, session).await?,
     };
-    for warning in report.skipped.iter().chain(&report.changed) {
-        session.screen.note(format!("drigs: warning: {warning}"));
-    }
+    session.screen.warn(report.skipped.iter().chain(&report.changed));
     report.check().map_err(|error| Failure::failed(format!("some files were not copied: {error}")))
 }
 
 async fn copy_finished(
+    target: TargetRef,
     args: &CpArgs,
     path: PathBuf,
     session: &mut Session<'_>,
 ) -> Result<Walked, Failure> {
-    let (target, source) = (args.source.0, &args.source.1);
+    let source = &args.source.1;
     let stored = match args.from {
         Some(Place::Code) => {
             let (job, kind) = (target.job(), BlobKind::Files);
@@ -156,28 +157,30 @@ async fn copy_finished(
     Ok(report)
 }
 
-fn parse_source(text: &str) -> Result<(TargetRef, String), String> {
+fn parse_source(text: &str) -> Result<(JobArg, String), String> {
     let (target, path) = text.split_once(':').ok_or(
-        "expected JOB:PATH, such as 12:out/model.pt; to send files to a job, use `drigs submit --files`",
+        "expected JOB:PATH, such as 12:out/model.pt; to send files to a job, use `drigs submit --files`, or for a running job `drigs ssh-config --install` and then `scp FILE 12.drigs:`",
     )?;
-    Ok((target.parse::<TargetRef>().map_err(|error| error.to_string())?, path.to_owned()))
+    Ok((target.parse::<JobArg>().map_err(|error| error.to_string())?, path.to_owned()))
 }
 
 /// Copies from a running job's working directory on its workers. Returns `None` if the copy is one for [`copy_finished`].
 async fn copy_running(
+    target: TargetRef,
     args: &CpArgs,
     path: &Path,
     session: &mut Session<'_>,
 ) -> Result<Option<Walked>, Failure> {
-    let Some((attempt, nodes)) = running_attempt(args, session).await? else { return Ok(None) };
+    let Some((attempt, nodes)) = running_attempt(target, args, session).await? else {
+        return Ok(None);
+    };
     let mut sources =
         worker_sources(session.api, attempt, nodes, args.stored.node, path.to_owned());
     let first = match timeout(NOTICE_DELAY, sources.next()).await {
         Ok(first) => first,
         Err(_) => {
             session.screen.note(format!(
-                "waiting for the worker of job {} to respond; `drigs workers` shows its state",
-                args.source.0
+                "waiting for the worker of job {target} to respond; `drigs workers` shows its state"
             ));
             sources.next().await
         }
@@ -211,13 +214,14 @@ async fn copy_running(
 
 /// Returns the running attempt to copy from, and its number of nodes. Returns `None` if the copy is one for [`copy_finished`].
 async fn running_attempt(
+    target: TargetRef,
     args: &CpArgs,
     session: &mut Session<'_>,
 ) -> Result<Option<(AttemptId, u32)>, Failure> {
     if !args.may_read_workers() {
         return Ok(None);
     }
-    let (job, index) = (args.source.0.job(), args.source.0.index());
+    let (job, index) = (target.job(), target.index());
     let view = match session.api.job(job, session.consistency).await {
         // Artifacts can outlive the job's record.
         Err(error) if error.kind == ErrorKind::NotFound => return Ok(None),
@@ -247,7 +251,7 @@ async fn running_attempt(
     }
     Err(Failure::failed(format!(
         "job {} is {}; wait until it runs, or read stored files with --attempt N or --checkpoint",
-        args.source.0, task.status
+        target, task.status
     )))
 }
 

@@ -37,6 +37,7 @@ Examples:
 #[derive(Clone, Debug, Subcommand)]
 enum DatasetAction {
     /// Create a dataset, or its next version
+    #[command(alias = "set")]
     Create(CreateArgs),
     /// List your datasets, and those that others have shared
     List,
@@ -141,7 +142,7 @@ async fn upload(
     let (screen, total) = (&mut session.screen, Some(size));
     let (summary, walked) =
         progress::show(screen, "uploading", total, &|| counts.done(), uploading).await?;
-    walked.skipped.iter().for_each(|it| screen.note(format!("drigs: warning: {it}")));
+    screen.warn(&walked.skipped);
     Ok(TreeRef { root: summary.root, size: Bytes(summary.size) })
 }
 

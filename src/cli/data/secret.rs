@@ -19,6 +19,7 @@ pub struct SecretArgs {
 #[derive(Clone, Debug, Subcommand)]
 enum SecretAction {
     /// Create or replace a secret; reads the value from standard input
+    #[command(alias = "create")]
     Set {
         /// Name of the environment variable that jobs get, such as HF_TOKEN
         name: String,

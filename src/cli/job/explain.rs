@@ -5,28 +5,29 @@ use std::fmt::Write as _;
 use clap::Args;
 
 use crate::data::artifacts::{StoredArgs, earlier_attempts};
+use crate::job::lookup::JobArg;
 use crate::{Failure, Screen, Session, Watch};
-use drigs_client::api::TargetRef;
 use drigs_core::model::{Explanation, StartBasis};
 
 #[derive(Args, Clone, Debug)]
 pub struct ExplainArgs {
-    /// Job or task ID, such as 12 or 12.3
-    #[arg(value_name = "ID")]
-    target: TargetRef,
+    /// Job ID, task ID or name, such as 12, 12.3 or train [default: your last job]
+    #[arg(value_name = "JOB")]
+    target: Option<JobArg>,
     #[command(flatten)]
     watch: Watch,
 }
 
 pub async fn run(args: ExplainArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let target = args.target.unwrap_or_default().resolve(session).await?;
     args.watch
         .run(session, async |session| {
-            let mut explanation = session.api.explain(args.target, session.consistency).await?;
+            let mut explanation = session.api.explain(target, session.consistency).await?;
             // Other users cannot list the job's uploads.
             if explanation.state.is_final()
-                && let Ok(stored) = StoredArgs::default().find(args.target, session).await
+                && let Ok(stored) = StoredArgs::default().find(target, session).await
             {
-                let note = earlier_attempts(&stored, args.target, session).await;
+                let note = earlier_attempts(&stored, target, session).await;
                 explanation.lines.extend(note.map(|it| format!("Note: {it}.")));
             }
             session.screen.show(&explanation, |screen| text(&explanation, screen))

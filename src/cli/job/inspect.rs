@@ -7,7 +7,7 @@ use clap::Args;
 use crate::{
     Cell, Failure, Screen, Session, Table,
     data::artifacts::StoredArgs,
-    job::{jobs, metrics},
+    job::{jobs, lookup::JobArg, metrics},
     monitor::workers,
 };
 use drigs_client::api::{EndingView, GpuView, JobDetail, TargetRef, TaskView, WorkerView};
@@ -18,39 +18,27 @@ use drigs_core::model::{
 
 #[derive(Args, Clone, Debug)]
 pub struct InspectArgs {
-    /// Job ID, task ID, worker name or worker ID, such as 12, 12.3, gpu-box-1 or w3
-    #[arg(value_name = "ID", value_parser = subject)]
-    subject: Subject,
-}
-
-#[derive(Clone, Debug)]
-enum Subject {
-    Jobs(TargetRef),
-    Worker(String),
-}
-
-/// Parses the argument of `drigs inspect`: a job or task ID, or a worker if it starts with a letter.
-fn subject(text: &str) -> Result<Subject, String> {
-    match text.parse::<TargetRef>() {
-        Ok(target) => Ok(Subject::Jobs(target)),
-        Err(_) if text.starts_with(|first: char| first.is_ascii_alphabetic()) => {
-            Ok(Subject::Worker(text.to_owned()))
-        }
-        Err(error) => Err(error.to_string()),
-    }
+    /// A job, task or worker, by ID or name, such as 12, 12.3, train or gpu-box-1 [default: your last job]
+    #[arg(value_name = "ID")]
+    subject: Option<JobArg>,
 }
 
 pub async fn run(args: InspectArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    match args.subject {
-        Subject::Worker(name) => {
-            let workers = session.api.workers(session.consistency).await?;
-            let found = workers.iter().find(|it| it.name == name || it.worker_id == name);
-            let Some(found) = found else {
-                return Err(Failure::not_found(format!("there is no job or worker `{name}`")));
-            };
-            session.screen.show(found, |screen| worker(found, screen))
+    let subject = args.subject.unwrap_or_default();
+    if let JobArg::Name(name) = &subject {
+        let workers = session.api.workers(session.consistency).await?;
+        if let Some(found) = workers.iter().find(|it| it.name == *name || it.worker_id == *name) {
+            return session.screen.show(found, |screen| worker(found, screen));
         }
-        Subject::Jobs(target @ TargetRef::Job(id)) => {
+    }
+    let target = subject.resolve(session).await.map_err(|failure| match &subject {
+        JobArg::Name(name) if !failure.is_unreachable() => {
+            Failure::not_found(format!("there is no job or worker `{name}`"))
+        }
+        JobArg::Name(_) | JobArg::Id(_) | JobArg::Last => failure,
+    })?;
+    match target {
+        TargetRef::Job(id) => {
             let detail = session.api.job(id, session.consistency).await?;
             let gpus = gpus_of(&detail.task_list, session).await?;
             let checkpoint = match detail.spec.remote().checkpoint_sync {
@@ -60,7 +48,7 @@ pub async fn run(args: InspectArgs, session: &mut Session<'_>) -> Result<(), Fai
             let table = |screen: &Screen<'_>| job(&detail, &gpus, checkpoint, screen);
             metrics::show_with_details(target, &detail, table, session).await
         }
-        Subject::Jobs(target @ TargetRef::Task(id)) => {
+        TargetRef::Task(id) => {
             let Some(task) = &session.task(id).await? else {
                 return Err(Failure::not_found(format!("job {} has no task {}", id.job, id.index)));
             };

@@ -1,10 +1,12 @@
 //! Job actions: `drigs cancel`, `hold`, `release` and `requeue`.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use clap::Args;
+use futures::TryStreamExt as _;
 use serde::Serialize;
 
+use crate::context::pages;
 use crate::{Failure, Session};
 use drigs_client::api::{
     ApiError, ErrorKind, JobAction, JobFilter, JobView, MAX_CANCELLED, TargetRef, TaskFilter,
@@ -52,6 +54,7 @@ pub struct CancelArgs {
 const PAGE_SIZE: u32 = 1000;
 /// From this many jobs on, they are cancelled in batches.
 const MIN_BATCH: usize = 20;
+const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn cancel(args: CancelArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let by_filter = args.user.is_some()
@@ -59,7 +62,8 @@ pub async fn cancel(args: CancelArgs, session: &mut Session<'_>) -> Result<(), F
         || args.queue.is_some()
         || !args.states.is_empty();
     if !by_filter {
-        return apply_to_all("cancelled", args.targets, JobAction::Cancel, session).await;
+        let actions = args.targets.into_iter().map(|target| (target, JobAction::Cancel));
+        return cancel_each(actions.collect(), &BTreeSet::new(), session).await;
     }
     let has_tasks = args.targets.iter().any(|target| matches!(target, TargetRef::Task(_)));
     if has_tasks || (!args.targets.is_empty() && args.states.is_empty()) {
@@ -78,7 +82,7 @@ pub async fn cancel(args: CancelArgs, session: &mut Session<'_>) -> Result<(), F
         limit: PAGE_SIZE,
         ..JobFilter::default()
     };
-    let jobs = matching_jobs(filter, session).await?;
+    let jobs: Vec<_> = pages::jobs(session.api, filter, session.consistency).try_collect().await?;
     if jobs.is_empty() {
         session.screen.note("no unfinished job matches the filters");
         return Ok(());
@@ -88,13 +92,37 @@ pub async fn cancel(args: CancelArgs, session: &mut Session<'_>) -> Result<(), F
     let cancelled =
         cancel_in_batches(whole.map(|job| (&job.user, job.job_id)).collect(), session).await;
     let actions = jobs.iter().map(|job| (TargetRef::Job(job.job_id), cancel_action(job, states)));
-    let send = async |target: TargetRef, action, session: &mut Session<'_>| match cancelled
-        .contains(&target.job())
-    {
-        true => Ok(target.to_string()),
-        false => perform_and_describe(target, action, session).await,
+    cancel_each(actions.collect(), &cancelled, session).await
+}
+
+/// Cancels the jobs that are not yet `cancelled`, and reports all.
+async fn cancel_each(
+    actions: Vec<(TargetRef, JobAction)>,
+    cancelled: &BTreeSet<JobId>,
+    session: &mut Session<'_>,
+) -> Result<(), Failure> {
+    let are_few = actions.len() < MIN_BATCH;
+    let send = async |target: TargetRef, action, session: &mut Session<'_>| {
+        if !cancelled.contains(&target.job()) {
+            perform(target, action, session).await?;
+        }
+        let what = describe(target, action);
+        Ok(match are_few && action == JobAction::Cancel && is_uploading(target, session).await {
+            true => format!(
+                "asked to cancel {what}, which is uploading its results; a command that has already succeeded still completes"
+            ),
+            false => format!("cancelled {what}"),
+        })
     };
-    send_all("cancelled", actions.collect(), send, session).await
+    send_all("cancelled", actions, send, session).await
+}
+
+/// Only the text of an explanation tells that a running task's command has ended, and nothing tells how it ended.
+async fn is_uploading(target: TargetRef, session: &Session<'_>) -> bool {
+    let asking = session.api.explain(target, session.consistency);
+    let Ok(Ok(answer)) = tokio::time::timeout(EXPLAIN_TIMEOUT, asking).await else { return false };
+    let says = |text: &str| answer.lines.iter().any(|line| line.contains(text));
+    !answer.state.is_final() && (says("is uploading its results") || says("its command has ended"))
 }
 
 /// Cancels many jobs, each given with its owner, and returns those that it has cancelled. The caller cancels the others one by one,
@@ -143,38 +171,15 @@ async fn perform(
         return Err(error);
     };
     let job = target.job();
-    let mut filter =
+    let filter =
         TaskFilter { job, index: None, states: states.into(), limit: PAGE_SIZE, after: None };
     // List first: cancelling a running task lets a waiting task start, which must not be selected too.
-    let mut indices = Vec::new();
-    loop {
-        let page = session.api.tasks(filter.clone(), session.consistency).await?;
-        indices.extend(page.tasks.iter().map(|task| task.index));
-        filter.after = page.next;
-        if page.next.is_none() {
-            break;
-        }
-    }
+    let tasks = pages::tasks(session.api, filter, session.consistency);
+    let indices: Vec<u32> = tasks.map_ok(|task| task.index).try_collect().await?;
     for index in indices {
         act(TargetRef::Task(TaskId { job, index }), JobAction::Cancel).await?;
     }
     Ok(())
-}
-
-/// Returns all jobs that match `filter`, across all pages.
-async fn matching_jobs(
-    mut filter: JobFilter,
-    session: &Session<'_>,
-) -> Result<Vec<JobView>, Failure> {
-    let mut jobs = Vec::new();
-    loop {
-        let page = session.api.jobs(filter.clone(), session.consistency).await?;
-        jobs.extend(page.jobs);
-        match page.next {
-            Some(next) => filter.before = Some(next),
-            None => return Ok(jobs),
-        }
-    }
 }
 
 pub async fn hold(args: JobTargets, session: &mut Session<'_>) -> Result<(), Failure> {
@@ -213,16 +218,15 @@ pub(crate) async fn apply_to_all(
     session: &mut Session<'_>,
 ) -> Result<(), Failure> {
     let actions = targets.into_iter().map(|target| (target, action)).collect();
-    send_all(done, actions, perform_and_describe, session).await
+    let send = async |target, action, session: &mut Session<'_>| {
+        perform(target, action, session).await?;
+        Ok(format!("{done} {}", describe(target, action)))
+    };
+    send_all(done, actions, send, session).await
 }
 
-async fn perform_and_describe(
-    target: TargetRef,
-    action: JobAction,
-    session: &mut Session<'_>,
-) -> Result<String, ApiError> {
-    perform(target, action, session).await?;
-    Ok(match action {
+fn describe(target: TargetRef, action: JobAction) -> String {
+    match action {
         JobAction::CancelInStates(states) | JobAction::RequeueInStates(states) => {
             format!("the {states} tasks of {target}")
         }
@@ -231,7 +235,7 @@ async fn perform_and_describe(
         | JobAction::Release
         | JobAction::Requeue
         | JobAction::SetPriority(_) => target.to_string(),
-    })
+    }
 }
 
 /// Sends one request for each job or task, and reports the results. `send` returns a description of what it changed. An error that
@@ -247,7 +251,7 @@ pub(crate) async fn send_all<R>(
     for (target, request) in requests {
         match send(target, request, session).await {
             Ok(changed) => {
-                session.screen.note(format!("{done} {changed}"));
+                session.screen.note(changed);
                 results.push(ActionResult { id: target.to_string(), done });
             }
             Err(error) if is_fatal(&error) => {
@@ -264,10 +268,7 @@ pub(crate) async fn send_all<R>(
         }
     }
     session.screen.report(&results)?;
-    match failed {
-        Some(failure) => Err(failure),
-        None => Ok(()),
-    }
+    failed.map_or(Ok(()), Err)
 }
 
 /// Returns whether an error (cluster unavailable or access denied) would repeat for every remaining job, so the command should

@@ -2,16 +2,16 @@
 
 use clap::Args;
 
+use crate::job::lookup::JobArg;
 use crate::{Cell, Failure, Screen, Session, Table, Watch, setup::whoami};
 use drigs_client::api::{EndingView, JobFilter, JobPage, JobView};
-use drigs_client::spec;
 use drigs_core::model::{JobId, Millis, StateSet, TaskState};
 
 #[derive(Args, Clone, Debug)]
 pub struct JobsArgs {
-    /// Show only these jobs
+    /// Show only these jobs. A name selects your last job of that name
     #[arg(value_name = "ID")]
-    ids: Vec<JobId>,
+    ids: Vec<JobArg<JobId>>,
     /// Include finished jobs
     #[arg(short, long)]
     all: bool,
@@ -41,12 +41,9 @@ pub struct JobsArgs {
 }
 
 pub async fn run(args: JobsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let screen = &session.screen;
-    let since =
-        args.since.as_deref().map(|it| spec::past_time(it, screen.now(), &screen.time_zone));
-    let since = since.transpose().map_err(|error| Failure::usage(format!("--since: {error}")))?;
+    let since = session.screen.past_time("--since", args.since.as_deref())?;
     let filter = JobFilter {
-        ids: args.ids,
+        ids: JobArg::resolve_all(&args.ids, session).await?,
         states: args.states.into_iter().flat_map(StateSet::iter).collect(),
         user: if args.me {
             Some(whoami::fetch(session).await?.job_owner.to_string())

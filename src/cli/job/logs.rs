@@ -10,6 +10,7 @@ use std::time::Duration;
 use clap::Args;
 use futures::StreamExt as _;
 
+use crate::job::lookup::JobArg;
 use crate::{Failure, Session, code};
 use drigs_client::api::{
     ErrorKind, LogRequest, TargetRef,
@@ -20,9 +21,9 @@ use drigs_core::model::{Bytes, JobSpec, TaskId};
 
 #[derive(Args, Clone, Debug)]
 pub struct LogsArgs {
-    /// Job or task ID, such as 12 or 12.3; a job ID selects the first task
-    #[arg(value_name = "ID")]
-    target: TargetRef,
+    /// Job ID, task ID or name, such as 12, 12.3 or train; a job selects its first task [default: your last job]
+    #[arg(value_name = "JOB")]
+    target: Option<JobArg>,
     /// Show all tasks of an array in order, prefixing each line with the task index
     #[arg(short, long, conflicts_with_all = ["follow", "attempt", "node", "rank"])]
     all: bool,
@@ -52,9 +53,9 @@ const RESUME_AFTER: Duration = Duration::from_millis(500);
 
 pub async fn run(args: LogsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let follow = args.follow;
-    let target = args.target;
+    let target = args.target.clone().unwrap_or_default().resolve(session).await?;
     tokio::select! {
-        ended = show(args, session) => return ended,
+        ended = show(target, args, session) => return ended,
         Ok(()) = tokio::signal::ctrl_c(), if follow => {}
     }
     session
@@ -95,9 +96,9 @@ pub async fn follow(task: TaskId, session: &mut Session<'_>) -> Result<(), Failu
     }
 }
 
-async fn show(args: LogsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let (task, spec) = task(&args, session).await?;
-    let all = spec.as_ref().filter(|_| args.all && matches!(args.target, TargetRef::Job(_)));
+async fn show(target: TargetRef, args: LogsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let (task, spec) = task(target, &args, session).await?;
+    let all = spec.as_ref().filter(|_| args.all && matches!(target, TargetRef::Job(_)));
     let parts = spec.as_ref().map(parts).filter(|(_, count)| *count > 1);
     let request = LogRequest {
         task,
@@ -177,10 +178,11 @@ async fn read(
 /// Also returns the job spec, from which the caller learns how many tasks, nodes and ranks there are. The spec may be `None` if the
 /// user asked for a single rank or node.
 async fn task(
+    target: TargetRef,
     args: &LogsArgs,
     session: &mut Session<'_>,
 ) -> Result<(TaskId, Option<JobSpec>), Failure> {
-    match args.target {
+    match target {
         TargetRef::Task(task) if args.rank.or(args.node).is_some() => Ok((task, None)),
         TargetRef::Task(task) => {
             let detail = session.api.job(task.job, session.consistency).await?;

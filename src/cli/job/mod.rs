@@ -5,6 +5,7 @@ pub(crate) mod inspect;
 pub(crate) mod job_actions;
 pub(crate) mod jobs;
 pub(crate) mod logs;
+pub(crate) mod lookup;
 pub(crate) mod metrics;
 pub(crate) mod rerun;
 pub(crate) mod results;

@@ -5,7 +5,7 @@ use clap::Args;
 use crate::job::submit::{self, Prepared, SendArgs};
 use crate::{Failure, Session};
 use drigs_client::api::{BlobFilter, TargetRef};
-use drigs_client::spec::{Rerun, Span, SpecFlags};
+use drigs_client::spec::{Rerun, SpecFlags};
 use drigs_core::model::BlobKind;
 
 #[derive(Args, Clone, Debug)]
@@ -36,7 +36,7 @@ but not its dependencies, begin time or hold.";
 pub async fn run(mut args: RerunArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let (api, job) = (session.api, args.target.job());
     let original = api.job(job, session.consistency).await?;
-    let mut changes = args.spec.clone().into_draft(&|name| std::env::var(name).ok(), Span::new)?;
+    let mut changes = submit::read_flags(&args.spec, api).await?;
     changes.command = Some(args.words).filter(|words| !words.is_empty());
     let rerun = Rerun { original: &original.spec, task: args.target.index() };
     let mut warnings = args.spec.warnings();

@@ -1,9 +1,12 @@
-//! `drigs results`: prints the parameters and results of a job's tasks.
+//! `drigs results`: prints the parameters and results of the tasks of jobs.
 
 use std::{cmp::Ordering, collections::BTreeSet};
 
 use clap::Args;
+use futures::TryStreamExt as _;
 
+use crate::context::pages;
+use crate::job::lookup::JobArg;
 use crate::screen::csv;
 use crate::{Cell, Failure, Format, Screen, Session, Table};
 use drigs_client::api::{MAX_PAGE_SIZE, TargetRef, TaskFilter, TaskView};
@@ -18,9 +21,9 @@ const MAX_WARNINGS: usize = 5;
 #[derive(Args, Clone, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct ResultsArgs {
-    /// A job, or one task of an array, such as 12.3
+    /// Job IDs, task IDs or names, such as 12, 12.3 or train [default: your last job]
     #[arg(value_name = "JOB")]
-    target: TargetRef,
+    jobs: Option<Vec<JobArg>>,
     /// Sort by this column of results or parameters, lowest first. Tasks without a finite number for it come last
     #[arg(long, value_name = "KEY")]
     sort: Option<String>,
@@ -32,7 +35,7 @@ pub struct ResultsArgs {
 const EXAMPLES: &str = "\
 Examples:
   drigs results 12 --sort loss
-  drigs results 12 --sort accuracy --reverse -o csv
+  drigs results 12 13 --sort accuracy --reverse -o csv
 
 A task reports results by writing a JSON object to the file $DRIGS_RESULTS_FILE.";
 
@@ -44,7 +47,8 @@ enum Key<'a> {
 }
 
 pub async fn run(args: ResultsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let tasks = fetch(args.target, session).await?;
+    let targets = JobArg::resolve_all(&args.jobs.unwrap_or(vec![JobArg::Last]), session).await?;
+    let tasks = fetch(&targets, session).await?;
     let keys = Vec::from_iter(BTreeSet::from_iter(tasks.iter().flat_map(Key::all_of)));
     let mut rows = Vec::from_iter(&tasks);
     warn(&tasks, &keys, &mut session.screen);
@@ -71,28 +75,25 @@ pub async fn run(args: ResultsArgs, session: &mut Session<'_>) -> Result<(), Fai
     }
 }
 
-async fn fetch(target: TargetRef, session: &Session<'_>) -> Result<Vec<TaskView>, Failure> {
-    let (job, index) = (target.job(), target.index());
-    let mut filter =
-        TaskFilter { job, index, states: Vec::new(), limit: MAX_PAGE_SIZE, after: None };
-    let mut tasks = Vec::new();
-    loop {
-        let page = session.api.tasks(filter.clone(), session.consistency).await?;
-        tasks.extend(page.tasks);
-        filter.after = page.next;
-        match (filter.after, index) {
-            (None, Some(index)) if tasks.is_empty() => {
-                return Err(Failure::not_found(format!("job {job} has no task {index}")));
-            }
-            (None, _) => return Ok(tasks),
-            (Some(_), _) if tasks.len() >= MAX_TASKS => {
+/// Returns the tasks of `targets`, each once.
+async fn fetch(targets: &[TargetRef], session: &Session<'_>) -> Result<Vec<TaskView>, Failure> {
+    let (mut tasks, mut seen) = (Vec::new(), BTreeSet::new());
+    for (job, index) in targets.iter().map(|it| (it.job(), it.index())) {
+        let filter = TaskFilter { job, index, states: vec![], limit: MAX_PAGE_SIZE, after: None };
+        let mut listing = pages::tasks(session.api, filter, session.consistency);
+        while let Some(task) = listing.try_next().await? {
+            tasks.extend(seen.insert((job, task.index)).then_some(task));
+            if tasks.len() > MAX_TASKS {
                 return Err(Failure::failed(format!(
-                    "job {job} has more than {MAX_TASKS} tasks; read them in pages from GET /v1/jobs/{job}/tasks"
+                    "with job {job}, there are more than {MAX_TASKS} tasks; read them in pages from GET /v1/jobs/{job}/tasks"
                 )));
             }
-            (Some(_), _) => {}
+        }
+        if let Some(index) = index.filter(|it| !seen.contains(&(job, *it))) {
+            return Err(Failure::not_found(format!("job {job} has no task {index}")));
         }
     }
+    Ok(tasks)
 }
 
 fn warn(tasks: &[TaskView], keys: &[Key<'_>], screen: &mut Screen<'_>) {

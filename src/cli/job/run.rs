@@ -13,10 +13,10 @@ use drigs_core::model::{JobId, TaskId, TaskState};
 pub const USAGE: &str = "drigs run [OPTIONS] -- COMMAND [ARG]…\n       drigs run [OPTIONS] SCRIPT [ARG]…\n       drigs run [OPTIONS] FILE.yaml";
 pub const EXAMPLES: &str = "\
 Examples:
-  drigs run -G 1 -- nvidia-smi
-  drigs run --project -G 1 --retry 2 -- python train.py
-
-Takes the flags of `drigs submit`. Ctrl-C cancels the job; a second Ctrl-C stops waiting for it to exit.";
+  drigs run --project -G 1 -- python train.py
+  drigs run --project -G 1 --sweep lr=0.1,0.01 --artifacts out -- python train.py --lr {lr}
+  drigs run -G 1 -- nvidia-smi";
+pub const DETAILS: &str = "Takes the flags of `drigs submit`. Ctrl-C cancels the job; a second Ctrl-C stops waiting for it to exit.";
 
 pub async fn run(args: submit::SubmitArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let submitted = submit::submit(&args, session).await?;

@@ -20,21 +20,23 @@ use crate::slurm::{
 };
 use crate::{Failure, Format, Screen, Session, attach::services, job::wait};
 use drigs_client::api::{
-    ApiError, ErrorKind, ErrorReason, SubmitRequest, Submitted, blob::is_incomplete,
+    Api, ApiError, Consistency, ErrorKind, ErrorReason, SubmitRequest, Submitted,
+    blob::is_incomplete,
 };
 use drigs_client::spec::{self, Draft, InputError, Span, SpecFlags, SubmitContext, sbatch::Mode};
 use drigs_core::model::{
     IdempotencyKey, JobId, JobSpec, UserName, check_user, submit_context, text,
 };
 
-pub use self::script_args::separate_script_args;
+pub use self::script_args::{first_positional, separate_script_args};
 use self::script_args::{has_extension, is_spec_file};
 use self::{files::Upload, laptop::Laptop};
 
 #[derive(Args, Clone, Debug)]
 #[command(
     override_usage = "drigs submit [OPTIONS] -- COMMAND [ARG]…\n       drigs submit [OPTIONS] SCRIPT [ARG]…\n       drigs submit [OPTIONS] FILE.yaml\n       drigs submit [OPTIONS] -",
-    after_help = EXAMPLES
+    after_help = EXAMPLES,
+    after_long_help = format!("{EXAMPLES}{DETAILS}")
 )]
 pub struct SubmitArgs {
     /// A job file (YAML or JSON), a script, or `-` for standard input
@@ -80,6 +82,8 @@ pub struct SendArgs {
 const EXAMPLES: &str = "\
 Examples:
   drigs submit --project -G 1 -t 4h -- python train.py --epochs 3
+  drigs submit --project -G 1 --sweep lr=0.1,0.01 -- python train.py --lr {lr}";
+const DETAILS: &str = "
   drigs submit -G A100:80GB:2 -c 8 --mem 64G -- torchrun --nproc-per-node 2 train.py
   drigs submit -a 0-99%4 -- sh -c 'python sweep.py --seed $DRIGS_TASK_ID'
   drigs submit -d afterok:12 --retry 3 --retry-on oom,exit:75 job.sh data/
@@ -247,6 +251,26 @@ impl Prepared {
     }
 }
 
+/// Converts job flags to settings, and checks their GPU request.
+pub async fn read_flags(flags: &SpecFlags, api: &dyn Api) -> Result<Draft, Failure> {
+    let draft = flags.clone().into_draft(&|name| std::env::var(name).ok(), Span::new)?;
+    let has_count = draft.gpus.or(draft.gpus_per_node).is_some();
+    check_gpus(draft.gpu_model.as_deref().filter(|_| !has_count), api).await?;
+    Ok(draft)
+}
+
+/// Refuses a word such as `many` in place of a GPU count. It parses as a model, for which the job would wait forever.
+pub async fn check_gpus(text: Option<&str>, api: &dyn Api) -> Result<(), Failure> {
+    let Some(word) = text.filter(|it| it.chars().all(char::is_alphabetic)) else { return Ok(()) };
+    let gpus = api.gpus(Consistency::Linearizable).await?;
+    match gpus.iter().any(|it| it.model_name.to_lowercase().contains(&word.to_lowercase())) {
+        true => Ok(()),
+        false => Err(Failure::usage(format!(
+            "--gpus: `{word}` is neither a number nor a model that `drigs gpus` lists; give a count, such as 2, or {word}:1 to wait for that model"
+        ))),
+    }
+}
+
 /// Submits the job and prints any warnings, but not the job's ID. Returns `None` after printing a dry run.
 ///
 /// # Errors
@@ -322,16 +346,12 @@ pub async fn send(
     warnings: Vec<String>,
     session: &mut Session<'_>,
 ) -> Result<Option<Submitted>, Failure> {
-    for warning in warnings {
-        session.screen.note(format!("drigs: warning: {warning}"));
-    }
+    session.screen.warn(warnings);
     let key = args.key();
     let mut request = args.request(&prepared.spec, owner, &key, session);
     let answer = prepared.send(&mut request, session).await?;
     let submitted = answer.map_err(|error| with_retry_hint(error, &key))?;
-    for warning in &submitted.warnings {
-        session.screen.note(format!("drigs: warning: {warning}"));
-    }
+    session.screen.warn(&submitted.warnings);
     let Some(id) = submitted.job_id else {
         let dry_run = dry_run::DryRun::new(&request.spec, &submitted);
         // More columns would shift those that scripts read from CSV.
@@ -402,15 +422,12 @@ fn with_retry_hint(error: ApiError, key: &str) -> Failure {
 /// A flag is invalid or conflicts with another.
 pub fn read_command(
     words: Vec<String>,
-    flags: SpecFlags,
+    mut flags: Draft,
     screen: &Screen<'_>,
 ) -> Result<Prepared, Failure> {
-    let env = submit_env(screen);
-    let environment = |name: &str| std::env::var(name).ok();
-    let mut flags = flags.into_draft(&environment, Span::new)?;
     flags.command = Some(words);
     flags.places.insert("command", Span::new("submit"));
-    Ok(Prepared::new(flags, &env)?)
+    Ok(Prepared::new(flags, &submit_env(screen))?)
 }
 
 fn submit_env(screen: &Screen<'_>) -> SubmitContext {
@@ -429,7 +446,7 @@ async fn read(
 ) -> Result<(Vec<(Prepared, Span)>, Vec<String>), Failure> {
     let one = |prepared| vec![(prepared, Span::new("submit"))];
     let environment = |name: &str| std::env::var(name).ok();
-    let mut flags = args.spec.clone().into_draft(&environment, Span::new)?;
+    let mut flags = read_flags(&args.spec, submitter.api).await?;
     let refuse_mode = || match args.script_mode {
         Some(_) => Err(Failure::usage(
             "--script-mode applies only to a script; remove the flag, or put the command in a script",

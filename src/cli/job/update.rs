@@ -2,6 +2,7 @@
 
 use clap::Args;
 
+use crate::job::submit::check_gpus;
 use crate::{Failure, Session, job::job_actions};
 use drigs_client::api::{JobAction, TargetRef, UpdateRequest, new_key};
 use drigs_client::spec::{SubmitContext, Syntax, UpdateDraft};
@@ -24,9 +25,9 @@ Examples:
   drigs update 12 --dependency none --max-running 4";
 
 pub async fn run(args: UpdateArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    for warning in args.settings.warnings() {
-        session.screen.note(format!("drigs: warning: {warning}"));
-    }
+    session.screen.warn(args.settings.warnings());
+    let gpus = args.settings.gpus.as_deref().xor(args.settings.gpus_per_node.as_deref());
+    check_gpus(gpus.filter(|it| !it.is_empty() && *it != "any"), session.api).await?;
     let screen = &session.screen;
     let context =
         SubmitContext { now: screen.now(), time_zone: screen.time_zone.clone(), directory: None };
@@ -56,7 +57,7 @@ pub async fn run(args: UpdateArgs, session: &mut Session<'_>) -> Result<(), Fail
         for warning in session.api.update_job(request).await?.warnings {
             session.screen.note(format!("drigs: warning: job {target}: {warning}"));
         }
-        Ok(target.to_string())
+        Ok(format!("updated {target}"))
     };
     job_actions::send_all("updated", requests, send, session).await
 }

@@ -6,6 +6,7 @@ use clap::Args;
 use tokio::time::{Instant, timeout_at};
 
 use crate::attach::outage::{MAX_OUTAGE, RETRY_INTERVAL};
+use crate::job::lookup::JobArg;
 use crate::{Failure, Session, code, job::jobs};
 use drigs_client::api::{ApiError, ErrorKind, JobView};
 use drigs_client::spec;
@@ -13,9 +14,9 @@ use drigs_core::model::{JobId, Millis, TaskState};
 
 #[derive(Args, Clone, Debug)]
 pub struct WaitArgs {
-    /// Job IDs
-    #[arg(value_name = "ID", required = true)]
-    ids: Vec<JobId>,
+    /// Job IDs or names [default: your last job]
+    #[arg(value_name = "JOB")]
+    jobs: Option<Vec<JobArg<JobId>>>,
     /// Maximum time to wait, such as 90s, 30m or 4h
     #[arg(long, value_name = "TIME", value_parser = spec::seconds)]
     timeout: Option<Millis>,
@@ -28,7 +29,8 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(30);
 const REPLY_GRACE: Duration = Duration::from_secs(1);
 
 pub async fn run(args: WaitArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let finished = until_finished(&args.ids, args.timeout, session).await?;
+    let ids = JobArg::resolve_all(&args.jobs.unwrap_or(vec![JobArg::Last]), session).await?;
+    let finished = until_finished(&ids, args.timeout, session).await?;
     session.screen.show(&finished, |screen| jobs::table(&finished, screen))?;
     print_warnings(&finished, session);
     exit_status(&finished)
@@ -129,9 +131,7 @@ fn exit_code(job: &JobView) -> u8 {
 
 /// Tells the user about the jobs that did not run as submitted.
 pub fn print_warnings(jobs: &[JobView], session: &mut Session<'_>) {
-    for warning in jobs.iter().flat_map(|job| &job.warnings) {
-        session.screen.note(format!("drigs: warning: {warning}"));
-    }
+    session.screen.warn(jobs.iter().flat_map(|job| &job.warnings));
 }
 
 /// Formats the job's outcome as one line.

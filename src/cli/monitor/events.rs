@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use clap::Args;
 
+use crate::job::lookup::JobArg;
 use crate::{Failure, Format, Screen, Session, code};
 use drigs_client::api::{EventFilter, EventView, json};
-use drigs_client::spec;
 use drigs_core::model::JobId;
 
 #[derive(Args, Clone, Debug)]
@@ -17,9 +17,9 @@ pub struct EventsArgs {
     /// Show events since a duration ago (1h), a time of day (09:00) or a date (2026-01-31)
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// Filter by job
-    #[arg(short, long, value_name = "ID")]
-    job: Option<JobId>,
+    /// Filter by job ID or name
+    #[arg(short, long, value_name = "JOB")]
+    job: Option<JobArg<JobId>>,
     /// Filter by worker
     #[arg(short, long, value_name = "NAME")]
     worker: Option<String>,
@@ -40,13 +40,10 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_PAUSE: Duration = Duration::from_millis(100);
 
 pub async fn run(args: EventsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let screen = &session.screen;
-    let since =
-        args.since.as_deref().map(|it| spec::past_time(it, screen.now(), &screen.time_zone));
-    let since = since.transpose().map_err(|error| Failure::usage(format!("--since: {error}")))?;
+    let since = session.screen.past_time("--since", args.since.as_deref())?;
     let filter = EventFilter {
         since,
-        job: args.job,
+        job: JobArg::resolve_all(args.job.as_slice(), session).await?.pop(),
         worker: args.worker,
         user: args.user,
         no_jobs: args.no_jobs,

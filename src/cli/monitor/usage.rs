@@ -8,7 +8,6 @@ use clap::{Args, ValueEnum};
 
 use crate::{Cell, Failure, Format, Screen, Session, Table, job::metrics, screen::hours};
 use drigs_client::api::{UsageFilter, UsageReport, metrics::JobUsageFilter};
-use drigs_client::spec;
 use drigs_core::model::{Millis, PhaseTimes, Timestamp, UsageBy};
 
 #[derive(Args, Clone, Debug)]
@@ -44,17 +43,14 @@ enum GroupBy {
 const DEFAULT_PERIOD: Millis = Millis::from_hours(30 * 24);
 
 pub async fn run(args: UsageArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let (now, zone) = (session.screen.now(), session.screen.time_zone.clone());
-    let parse_time = |flag: &str, text: &Option<String>| {
-        let read = text.as_deref().map(|text| spec::past_time(text, now, &zone));
-        read.transpose().map_err(|error| Failure::usage(format!("{flag}: {error}")))
-    };
-    let since = parse_time("--since", &args.since)?;
+    let now = session.screen.now();
+    let since = session.screen.past_time("--since", args.since.as_deref())?;
     if let Some(target) = &args.export {
         return export::run(target, since.unwrap_or_default(), session).await;
     }
     let since = since.unwrap_or(Timestamp(now.0.saturating_sub(DEFAULT_PERIOD.0)));
-    let (until, user, limit) = (parse_time("--until", &args.until)?, args.user, args.limit);
+    let until = session.screen.past_time("--until", args.until.as_deref())?;
+    let (user, limit) = (args.user, args.limit);
     if until.unwrap_or(now) <= since {
         return Err(Failure::usage("--until must be later than --since"));
     }

@@ -4,7 +4,6 @@ use clap::Args;
 
 use crate::{Cell, Failure, Format, Screen, Session, Table};
 use drigs_client::api::{UtilizationFilter, UtilizationReport};
-use drigs_client::spec;
 use drigs_core::model::Millis;
 
 #[derive(Args, Clone, Debug)]
@@ -23,13 +22,9 @@ pub struct UtilizationArgs {
 const DEFAULT_ROWS: u64 = 30;
 
 pub async fn run(args: UtilizationArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let (now, zone) = (session.screen.now(), session.screen.time_zone.clone());
-    let parse_time = |flag: &str, text: &str| {
-        spec::past_time(text, now, &zone)
-            .map_err(|error| Failure::usage(format!("{flag}: {error}")))
-    };
-    let since = parse_time("--since", &args.since)?;
-    let until = args.until.as_deref().map(|text| parse_time("--until", text)).transpose()?;
+    let now = session.screen.now();
+    let since = session.screen.past_time("--since", Some(&args.since))?.unwrap_or(now);
+    let until = session.screen.past_time("--until", args.until.as_deref())?;
     let period = until.unwrap_or(now).since(since);
     let step = args.step.unwrap_or_else(|| UtilizationFilter::default_step(period, DEFAULT_ROWS));
     let filter = UtilizationFilter { since, until, step };

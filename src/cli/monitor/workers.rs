@@ -1,10 +1,10 @@
-//! `drigs workers`, and `drigs worker drain|maintain|resume|forget`.
+//! `drigs workers`, and `drigs worker list|drain|maintain|resume|delete`.
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 
 use super::withhold::{self, withheld_for};
 use crate::{Cell, Failure, Screen, Session, Table, Watch};
@@ -13,15 +13,10 @@ use drigs_core::model::{Gpu, Isolation, Millis, counted};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-#[derive(Args, Clone, Debug)]
-#[command(after_help = AGENT_HELP)]
-pub struct WorkerArgs {
-    #[command(subcommand)]
-    action: Action,
-}
-
 #[derive(Clone, Debug, Subcommand)]
-enum Action {
+pub enum Action {
+    /// List workers
+    List(Watch),
     /// Stop scheduling jobs on a worker; running jobs continue
     Drain {
         /// Worker name or ID, such as gpu-box-1 or w3
@@ -50,7 +45,7 @@ enum Action {
         gpu: Vec<String>,
     },
     /// Remove an unreachable worker and reschedule its jobs immediately
-    #[command(visible_alias = "remove", long_about = FORGET_HELP)]
+    #[command(name = "delete", aliases = ["forget", "remove"], long_about = FORGET_HELP)]
     Forget {
         /// Worker name or ID
         name: String,
@@ -61,7 +56,7 @@ enum Action {
 }
 
 /// Help text for the `drigs worker` commands that run on the worker's own machine, such as starting the agent.
-const AGENT_HELP: &str = "\
+pub const AGENT_HELP: &str = "\
 On a worker's own machine (see `drigs help worker`):
   drigs worker --join HOST:PORT          Run the worker agent
   drigs worker sweep --data-dir DIR      Kill leftover job processes; list other GPU processes
@@ -71,7 +66,7 @@ const FORGET_HELP: &str = "\
 Remove an unreachable worker and reschedule its jobs immediately.
 
 An unreachable worker may still be running its jobs, so they are normally rescheduled only after their \
-`--lost-after` time. Use `forget` only if the machine is off or you have stopped its jobs. \
+`--lost-after` time. Use `delete` only if the machine is off or you have stopped its jobs. \
 Otherwise the jobs run twice until the worker reconnects and stops them.";
 
 pub async fn list(watch: Watch, session: &mut Session<'_>) -> Result<(), Failure> {
@@ -126,10 +121,11 @@ pub fn limits(isolation: &Isolation) -> &'static str {
     }
 }
 
-pub async fn act(args: WorkerArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let maintains = matches!(args.action, Action::Maintain { .. });
-    let wait = maintains || matches!(args.action, Action::Drain { wait: true, .. });
-    let (name, action, mut done) = match args.action {
+pub async fn act(action: Action, session: &mut Session<'_>) -> Result<(), Failure> {
+    let maintains = matches!(action, Action::Maintain { .. });
+    let wait = maintains || matches!(action, Action::Drain { wait: true, .. });
+    let (name, action, mut done) = match action {
+        Action::List(watch) => return list(watch, session).await,
         Action::Drain { name, reason, gpu, .. } if !gpu.is_empty() => {
             return withhold::set(&name, &gpu, Some(reason), wait, session).await;
         }
@@ -198,7 +194,7 @@ async fn wait_until_drained(name: &str, session: &mut Session<'_>) -> Result<(),
     }
 }
 
-/// Prompts for confirmation of `worker forget`. Non-interactive callers are not prompted.
+/// Prompts for confirmation of `worker delete`. Non-interactive callers are not prompted.
 fn confirm(name: &str, session: &mut Session<'_>) -> Result<(), Failure> {
     let question = format!(
         "Continue only if {name} is off or its jobs have been stopped.\n\

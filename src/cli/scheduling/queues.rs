@@ -1,8 +1,8 @@
-//! `drigs queues` and `drigs queue-set`.
+//! `drigs queue`: lists, changes and deletes queues.
 
 use std::collections::BTreeSet;
 
-use clap::Args;
+use clap::{Args, Subcommand};
 
 use crate::{Cell, Failure, Screen, Session, Table, Watch};
 use drigs_client::api::QueueView;
@@ -10,6 +10,17 @@ use drigs_client::spec;
 use drigs_core::model::{
     IdleGpuRule, Millis, Queue, QueueLimits, UserName, WorkerName, check_user, counted,
 };
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum Action {
+    /// List queues
+    List(Watch),
+    /// Create a queue, or change its settings
+    #[command(visible_alias = "create", mut_arg("delete", |it| it.hide(true)))]
+    Set(Box<QueueSetArgs>),
+    /// Delete a queue, which must have no unfinished jobs
+    Delete { name: String },
+}
 
 #[derive(Args, Clone, Debug)]
 pub struct QueueSetArgs {
@@ -23,16 +34,16 @@ pub struct QueueSetArgs {
     weight: Option<u32>,
     /// Maximum GPUs allocated to the queue at once; `none` for no limit
     #[arg(long, value_name = "N", value_parser = max_gpus)]
-    max_gpus: Option<MaxGpus>,
+    max_gpus: Option<Limit<u32>>,
     /// GPUs guaranteed to the queue; other queues may borrow them while they are idle
     #[arg(long, value_name = "N")]
     guaranteed_gpus: Option<u32>,
     /// Stop a job whose GPUs stay idle for this long, such as 1h; `none` for no limit
     #[arg(long, value_name = "TIME", value_parser = idle_time)]
-    idle_gpu_timeout: Option<IdleTime>,
+    idle_gpu_timeout: Option<Limit<Millis>>,
     /// Warn in a job's output when its GPUs stay idle for this long; `none` for half of the timeout, if there is one
     #[arg(long, value_name = "TIME", value_parser = idle_time)]
-    idle_gpu_warning: Option<IdleTime>,
+    idle_gpu_warning: Option<Limit<Millis>>,
     /// Users allowed to submit, comma-separated; `all` for everyone
     #[arg(long, value_name = "USERS", value_parser = users)]
     users: Option<Users>,
@@ -63,7 +74,7 @@ pub struct QueueSetArgs {
 
 /// The value of a flag that sets a limit, or removes it with `none`.
 #[derive(Clone, Copy, Debug)]
-struct Limit<T>(Option<T>);
+pub(crate) struct Limit<T>(pub(crate) Option<T>);
 
 fn time_limit(text: &str) -> Result<Limit<Millis>, String> {
     (text != "none").then(|| spec::time_limit(text)).transpose().map(Limit)
@@ -90,12 +101,6 @@ impl QueueSetArgs {
     }
 }
 
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct MaxGpus(pub(crate) Option<u32>);
-
-#[derive(Clone, Copy, Debug)]
-struct IdleTime(Option<Millis>);
-
 /// The users who may submit jobs to a queue. An empty set allows everyone.
 #[derive(Clone, Debug)]
 struct Users(BTreeSet<UserName>);
@@ -117,17 +122,30 @@ fn users(text: &str) -> Result<Users, String> {
         .map(Users)
 }
 
-pub(crate) fn max_gpus(text: &str) -> Result<MaxGpus, String> {
+pub(crate) fn max_gpus(text: &str) -> Result<Limit<u32>, String> {
     match (text, text.parse()) {
-        ("none", _) => Ok(MaxGpus(None)),
-        (_, Ok(max)) => Ok(MaxGpus(Some(max))),
+        ("none", _) => Ok(Limit(None)),
+        (_, Ok(max)) => Ok(Limit(Some(max))),
         (_, Err(_)) => Err(format!("expected a number of GPUs or `none`, got `{text}`")),
     }
 }
 
-fn idle_time(text: &str) -> Result<IdleTime, String> {
+fn idle_time(text: &str) -> Result<Limit<Millis>, String> {
     let time = (text != "none").then(|| Millis::parse(text, Millis::from_secs(60)));
-    time.transpose().map(IdleTime).map_err(|error| error.to_string())
+    time.transpose().map(Limit).map_err(|error| error.to_string())
+}
+
+pub async fn run(action: Action, session: &mut Session<'_>) -> Result<(), Failure> {
+    match action {
+        Action::List(watch) => list(watch, session).await,
+        Action::Set(args) => set(*args, session).await,
+        Action::Delete { name } => delete(&name, session).await,
+    }
+}
+
+async fn delete(name: &str, session: &mut Session<'_>) -> Result<(), Failure> {
+    session.api.delete_queue(name.to_owned()).await?;
+    report(name, "deleted", session)
 }
 
 pub async fn list(watch: Watch, session: &mut Session<'_>) -> Result<(), Failure> {
@@ -206,8 +224,7 @@ async fn warn_if_overcommitted(session: &mut Session<'_>) -> Result<(), Failure>
 /// Creates, updates or deletes a queue. Settings without a flag keep their values.
 pub async fn set(args: QueueSetArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     if args.delete {
-        session.api.delete_queue(args.name.clone()).await?;
-        return report(&args.name, "deleted", session);
+        return delete(&args.name, session).await;
     }
     let existing = session.api.queues(session.consistency).await?;
     let existing = existing.into_iter().find(|view| view.name == args.name);

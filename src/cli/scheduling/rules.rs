@@ -1,8 +1,9 @@
-//! Cluster-wide rules: `drigs policy`, `quota`, `reserve` and `reservations`.
+//! Cluster-wide rules: `drigs policy`, `quota` and `reservation`.
 
 use clap::{Args, Subcommand};
 
-use crate::{Cell, Failure, Screen, Session, Table, scheduling::queues};
+use crate::scheduling::queues::{self, Limit};
+use crate::{Cell, Failure, Screen, Session, Table};
 use drigs_client::api::ErrorKind;
 use drigs_client::spec;
 use drigs_core::model::{
@@ -32,7 +33,7 @@ struct PolicySet {
     words: Vec<String>,
     /// Waiting time that raises a job's priority by one; `none` disables ageing
     #[arg(long, value_name = "TIME", visible_alias = "aging", value_parser = ageing)]
-    ageing: Option<Ageing>,
+    ageing: Option<Limit<Millis>>,
     /// Maximum number of times a task can be preempted; 0 disables preemption
     #[arg(long, value_name = "N")]
     preemptions: Option<u32>,
@@ -40,9 +41,6 @@ struct PolicySet {
     #[arg(long, value_name = "TIME", value_parser = half_life)]
     half_life: Option<Millis>,
 }
-
-#[derive(Clone, Copy, Debug)]
-struct Ageing(Option<Millis>);
 
 #[derive(Args, Clone, Debug)]
 pub struct QuotaArgs {
@@ -52,7 +50,10 @@ pub struct QuotaArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 enum QuotaAction {
+    /// List quotas (the default)
+    List,
     /// Set a user's GPU limit or fair-share weight
+    #[command(alias = "create")]
     Set(QuotaSet),
 }
 
@@ -62,10 +63,21 @@ struct QuotaSet {
     user: String,
     /// Maximum GPUs allocated to the user at once; `none` for no limit
     #[arg(long, value_name = "N", value_parser = queues::max_gpus)]
-    max_gpus: Option<queues::MaxGpus>,
+    max_gpus: Option<Limit<u32>>,
     /// Fair-share weight relative to other users
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000), allow_negative_numbers = true)]
     weight: Option<u32>,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum ReservationAction {
+    /// List reservations
+    List,
+    /// Create or replace a reservation
+    #[command(alias = "set", mut_arg("cancel", |it| it.hide(true)))]
+    Create(ReserveArgs),
+    /// Delete a reservation
+    Delete { name: String },
 }
 
 #[derive(Args, Clone, Debug)]
@@ -98,11 +110,8 @@ fn length(text: &str) -> Result<Millis, String> {
     }
 }
 
-fn ageing(text: &str) -> Result<Ageing, String> {
-    match text {
-        "none" => Ok(Ageing(None)),
-        _ => length(text).map(|length| Ageing(Some(length))),
-    }
+fn ageing(text: &str) -> Result<Limit<Millis>, String> {
+    (text != "none").then(|| length(text)).transpose().map(Limit)
 }
 
 pub(crate) fn half_life(text: &str) -> Result<Millis, String> {
@@ -186,14 +195,27 @@ fn quota_table(rules: &Rules, screen: &Screen<'_>) -> String {
         .draw(screen)
 }
 
+pub async fn reservation(
+    verb: ReservationAction,
+    session: &mut Session<'_>,
+) -> Result<(), Failure> {
+    match verb {
+        ReservationAction::List => reservations(session).await,
+        ReservationAction::Create(args) => reserve(args, session).await,
+        ReservationAction::Delete { name } => unreserve(name, session).await,
+    }
+}
+
+async fn unreserve(name: String, session: &mut Session<'_>) -> Result<(), Failure> {
+    session.api.change_rules(RuleChange::Unbook { name: name.clone() }).await?;
+    session.screen.note(format!("cancelled reservation {name}"));
+    session.screen.report(&serde_json::json!({ "reservation": name, "done": "given up" }))
+}
+
 pub async fn reserve(args: ReserveArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let name = args.name;
     if args.cancel {
-        session.api.change_rules(RuleChange::Unbook { name: name.clone() }).await?;
-        session.screen.note(format!("cancelled reservation {name}"));
-        return session
-            .screen
-            .report(&serde_json::json!({ "reservation": name, "done": "given up" }));
+        return unreserve(name, session).await;
     }
     let now = (session.screen.clock)();
     let from = match args.from {

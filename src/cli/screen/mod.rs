@@ -85,6 +85,16 @@ impl Screen<'_> {
         let _ = writeln!(self.err, "{}", sanitize(&text.to_string()));
     }
 
+    pub fn warn(&mut self, warnings: impl IntoIterator<Item: fmt::Display>) {
+        warnings.into_iter().for_each(|it| self.note(format!("drigs: warning: {it}")));
+    }
+
+    /// Parses the value of a flag such as `--since`, if there is one.
+    pub fn past_time(&self, flag: &str, text: Option<&str>) -> Result<Option<Timestamp>, Failure> {
+        let time = text.map(|it| drigs_client::spec::past_time(it, self.now(), &self.time_zone));
+        time.transpose().map_err(|error| Failure::usage(format!("{flag}: {error}")))
+    }
+
     /// Asks a question on stderr, and returns whether the answer on stdin is yes.
     pub fn confirm(&mut self, question: &str) -> bool {
         self.note(format!("{question} [y/N]"));

@@ -30,7 +30,7 @@ use drigs_core::model::text;
 
 #[derive(Args, Clone)]
 pub struct LoginArgs {
-    /// Join string from `drigs user add` or `drigs token create`. Omit it to read it from standard input, which keeps it out of the shell's history
+    /// Join string from `drigs user create` or `drigs token create`. Omit it to read it from standard input, which keeps it out of the shell's history
     #[arg(env = "DRIGS_LOGIN", hide_env_values = true, value_name = "STRING")]
     string: Option<String>,
 }
@@ -76,7 +76,7 @@ fn read_join_string(args: &LoginArgs) -> Result<JoinString, Failure> {
     };
     JoinString::parse(&text, Audience::User).map_err(|error| {
         Failure::usage(format!(
-            "{error:#}. An admin's `drigs user add NAME` prints a new login line"
+            "{error:#}. An admin's `drigs user create NAME` prints a new login line"
         ))
     })
 }

@@ -1,5 +1,6 @@
 //! Commands that set up and check this machine, and the help.
 
+pub(crate) mod aliases;
 pub(crate) mod doctor;
 pub(crate) mod help;
 pub(crate) mod login;

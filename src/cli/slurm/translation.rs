@@ -221,7 +221,7 @@ impl Translation {
         let reservation = rules.bookings.get(name).ok_or_else(|| {
             let place = self.options.place(Opt::Reservation);
             Failure::failed(format!(
-                "{place}: no reservation `{name}`; `drigs reservations` lists them"
+                "{place}: no reservation `{name}`; `drigs reservation list` lists them"
             ))
         })?;
         let others = inventory.workers.iter().filter(|worker| {

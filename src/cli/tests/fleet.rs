@@ -439,7 +439,7 @@ fn backup_restore_and_recover() {
 
             Changes made after the backup are lost:
             - Work that was running (3 tasks) stays RECOVERING, without a timeout, until its worker reconnects
-              or you run `drigs worker forget NAME`.
+              or you run `drigs worker delete NAME`.
             - Jobs that were waiting may have run since. They start only after every worker in the backup (2) has
               reconnected or been forgotten. Jobs that finished in the meantime run again.
             - Jobs submitted after the backup are unknown. Workers stop them on reconnecting.
@@ -492,7 +492,7 @@ fn backup_restore_and_recover() {
             Controller 1 is now the only member of cluster c-1-g2, generation 2.
             The removed controllers will be rejected, and will shut down when they learn of the recovery.
             Running jobs continue, and do not time out before their worker reconnects. Jobs that were already waiting
-            start only after every worker has reconnected or been removed with `drigs worker forget NAME`.
+            start only after every worker has reconnected or been removed with `drigs worker delete NAME`.
 
             Next:
               drigs-controller --id 1 --peers 1=10.0.0.1:7070 --data-dir /d …

@@ -11,8 +11,9 @@ fn argument_definitions_are_consistent() {
 
 #[test]
 fn every_visible_command_is_in_one_group() {
-    let text =
-        help::grouped(Arguments::command(), &Command::new("drigs")).render_help().to_string();
+    let text = help::grouped(Arguments::command(), &Command::new("drigs"), false)
+        .render_help()
+        .to_string();
     for command in Arguments::command().get_subcommands() {
         let rows = text.matches(&format!("\n  {command}  ")).count();
         assert_eq!(rows, usize::from(!command.is_hide_set()), "{command}:\n{text}");

@@ -76,7 +76,7 @@ fn job_listings() {
         "#]],
     );
     check(
-        "queue -o wide",
+        "ps -o wide",
         expect![[r#"
             ID  NAME                                           USER  QUEUE    STATE    TASKS  GPUS  TIME  REASON/WORKER  PRIORITY  NODES  CPUS  MEMORY  LIMIT  SUBMITTED
             16  held                                           ada   default  PENDING      -     0     -  HELD                  0      1     1       -      -  10:00:00
@@ -176,9 +176,9 @@ fn job_listings() {
     "#]],
     );
     check(
-        "jobs twelve",
+        "jobs 1.2",
         expect![[r#"
-            usage: ID: `twelve` is invalid: expected a job id (a number such as 12)
+            usage: ID: `1.2` is invalid: expected a job id (a number such as 12)
         "#]],
     );
 }
@@ -655,7 +655,9 @@ fn job_actions() {
         ! cancelled 3
         ! cancelled 14.3
         ? act Job(JobId(3)) Cancel by ada
+        ? explain Job(JobId(3))
         ? act Task(TaskId { job: JobId(14), index: 3 }) Cancel by ada
+        ? explain Task(TaskId { job: JobId(14), index: 3 })
     "#]],
     );
     check(
@@ -696,8 +698,11 @@ fn job_actions() {
             ? jobs JobFilter { ids: [], states: [], user: Some("eve"), queue: None, name: None, finished: false, limit: 1000, before: None, since: None } Linearizable
             ? jobs JobFilter { ids: [], states: [], user: Some("eve"), queue: None, name: None, finished: false, limit: 1000, before: Some(JobId(15)), since: None } Linearizable
             ? act Job(JobId(16)) Cancel by ada
+            ? explain Job(JobId(16))
             ? act Job(JobId(15)) Cancel by ada
+            ? explain Job(JobId(15))
             ? act Job(JobId(14)) Cancel by ada
+            ? explain Job(JobId(14))
         "#]],
     );
     check(

@@ -5,7 +5,11 @@ use std::process::{Command, Output};
 use crate::lab::{DRIGS, text};
 
 fn run(line: &str) -> Output {
-    Command::new(DRIGS).args(line.split_whitespace()).output().expect("drigs starts")
+    Command::new(DRIGS)
+        .args(line.split_whitespace())
+        .env("COLUMNS", "100")
+        .output()
+        .expect("drigs starts")
 }
 
 #[track_caller]
@@ -49,6 +53,40 @@ fn every_command_has_help_a_man_page_and_completions() {
         for (shell, script) in &scripts {
             assert!(command.split(' ').all(|name| script.contains(name)), "{shell}: no {command}");
         }
+    }
+}
+
+#[test]
+fn every_short_help_fits_one_screen() {
+    let hidden = ["", "queues", "queue-set", "reserve", "reservations", "worker --join=host:7070"];
+    let commands = commands_below("").into_iter().chain(hidden.map(String::from));
+    let daemons = [env!("CARGO_BIN_EXE_drigs-controller"), env!("CARGO_BIN_EXE_drigs-worker")]
+        .map(|it| text(&Command::new(it).arg("-h").env("COLUMNS", "100").output().unwrap()));
+    for help in commands.map(|it| run_ok(&format!("{it} -h"))).chain(daemons) {
+        let rows: usize = help.lines().map(|it| it.chars().count().div_ceil(100).max(1)).sum();
+        assert!(rows <= 40 && help.contains("--help"), "{rows} rows:\n{help}");
+    }
+}
+
+#[test]
+fn the_first_screen_starts_with_a_project() {
+    for line in ["-h", "run -h"] {
+        assert!(run_ok(line).contains("Examples:\n  drigs run --project"), "{line}");
+    }
+    for variable in [None, Some(("DRIGS_TOKEN", "secret"))] {
+        let alone = Command::new(DRIGS).envs(variable).env("COLUMNS", "100").output().unwrap();
+        assert_eq!((alone.status.code(), text(&alone)), (Some(2), run_ok("-h")));
+    }
+}
+
+/// Hiding items in one help changed the layout of the other (clap-rs/clap#5915), or hid them in both (clap-rs/clap#6294).
+#[test]
+fn the_long_help_has_what_the_short_help_omits() {
+    for (command, rare) in
+        [("", "reservation"), ("run", "--ulimit"), ("jobs", "<FILE>   File"), ("init", "--recover")]
+    {
+        let has = |flag| run_ok(&format!("{command} {flag}")).contains(rare);
+        assert_eq!([has("-h"), has("--help")], [false, true], "{command}");
     }
 }
 

@@ -7,7 +7,7 @@ use crate::lab::{DRIGS, text};
 
 /// Asserts that the command exits with `code` and prints one line on stderr that contains all of `words`.
 #[track_caller]
-fn assert_rejected(user: &User, arguments: &[&str], code: i32, words: &[&str]) {
+pub fn assert_rejected(user: &User, arguments: &[&str], code: i32, words: &[&str]) {
     let output = user.run(arguments);
     let message = text(&output);
     let shown: Vec<String> = arguments.iter().map(|word| word.chars().take(60).collect()).collect();

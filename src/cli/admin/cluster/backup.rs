@@ -348,7 +348,7 @@ fn restored_text(restored: &RestoredView, adopts: bool, screen: &Screen<'_>) -> 
         "Restored new cluster {cluster_id} in {data_dir} from {}, taken {}.\n\n\
          Changes made after the backup are lost:\n\
          - Work that was running ({}) stays RECOVERING, without a timeout, until its worker reconnects\n  \
-         or you run `drigs worker forget NAME`.\n\
+         or you run `drigs worker delete NAME`.\n\
          - Jobs that were waiting may have run since. They start only after every worker in the backup ({}) has\n  \
          reconnected or been forgotten. Jobs that finished in the meantime run again.\n\
          - Jobs submitted after the backup are unknown. Workers stop them on reconnecting.\n\

@@ -1,4 +1,4 @@
-//! `drigs cluster init`: creates the cluster's certificate authority (CA) and the controllers' TLS certificates.
+//! `drigs cluster certificates`: creates the cluster's certificate authority (CA) and the controllers' TLS certificates.
 
 use std::{
     fs::{self, OpenOptions},

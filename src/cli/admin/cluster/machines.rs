@@ -70,7 +70,7 @@ pub async fn invite(args: InviteArgs, session: &mut Session<'_>) -> Result<(), F
         false => "gives full control of the cluster",
     };
     session.screen.note(format!(
-        "Run this on each other machine. Keep it secret: it {rights} for {expires}, or until `drigs token revoke {name}`."
+        "Run this on each other machine. Keep it secret: it {rights} for {expires}, or until `drigs token delete {name}`."
     ));
     let result = json!({ "name": name, "line": line });
     session.screen.show(&result, |_| format!("sudo drigs join {line}\n"))

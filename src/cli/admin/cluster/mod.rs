@@ -9,7 +9,7 @@ mod upgrade;
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 
 use self::{
     backup::{BackupArgs, RestoreArgs},
@@ -22,7 +22,7 @@ use drigs_client::api::{ClusterView, MemberAction, MemberView};
 
 const INIT_EXAMPLES: &str = "\
 Examples:
-  drigs cluster init --dir certificates --hosts ctl1,ctl2,ctl3   # run once, on any machine";
+  drigs cluster certificates --dir certificates --hosts ctl1,ctl2,ctl3   # once, on any machine";
 
 const ADD_EXAMPLES: &str = "\
 On the new machine, with an empty data directory:
@@ -50,14 +50,8 @@ const REPLACE_EXAMPLES: &str = "\
 Examples:
   drigs cluster replace 2 4=ctl4:7070   # removes controller 2 once controller 4 has caught up";
 
-#[derive(Args, Clone, Debug)]
-pub struct ClusterArgs {
-    #[command(subcommand)]
-    action: Action,
-}
-
 #[derive(Clone, Debug, Subcommand)]
-enum Action {
+pub enum Action {
     /// List the machines that `drigs init` and `drigs join` set up, with their roles and backups
     Machines(Watch),
     /// Print a `drigs join` line for more machines
@@ -65,7 +59,7 @@ enum Action {
     /// Install a new version on all machines, one at a time, while jobs keep running
     Upgrade(upgrade::UpgradeArgs),
     /// Create or renew the controllers' TLS certificates
-    #[command(after_help = INIT_EXAMPLES)]
+    #[command(name = "certificates", alias = "init", after_help = INIT_EXAMPLES)]
     Init(InitArgs),
     /// List the controllers with their roles and replication progress
     Status(Watch),
@@ -127,8 +121,8 @@ enum Action {
     },
 }
 
-pub async fn run(args: ClusterArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let (action, done) = match args.action {
+pub async fn run(action: Action, session: &mut Session<'_>) -> Result<(), Failure> {
+    let (action, done) = match action {
         Action::Machines(watch) => return machines::list(watch, session).await,
         Action::Invite(args) => return machines::invite(args, session).await,
         Action::Upgrade(args) => return upgrade::run(args, session).await,

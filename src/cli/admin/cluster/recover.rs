@@ -239,7 +239,7 @@ fn recovered_text(recovered: &RecoveredView, data_dir: &str) -> String {
         "Controller {controller} is now the only member of cluster {cluster_id}, generation {generation}.\n\
          The removed controllers will be rejected, and will shut down when they learn of the recovery.\n\
          Running jobs continue, and do not time out before their worker reconnects. Jobs that were already waiting\n\
-         start only after every worker has reconnected or been removed with `drigs worker forget NAME`.\n\n\
+         start only after every worker has reconnected or been removed with `drigs worker delete NAME`.\n\n\
          Next:\n  \
            drigs-controller --id {controller} --peers {controller}={address} --data-dir {data_dir} …\n  \
            drigs cluster add ID HOST:7070      for each additional controller, with an empty data directory and an unused ID\n"

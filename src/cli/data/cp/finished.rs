@@ -9,9 +9,10 @@ use std::{
     },
 };
 
-use futures::{StreamExt as _, stream, stream::BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 
 use super::worker::worker_sources;
+use crate::context::pages;
 use crate::{Failure, Session};
 use drigs_client::api::{Api, ErrorKind, MAX_PAGE_SIZE, TargetRef, TaskFilter};
 use drigs_client::blob::{self, Error, Source, StoredFiles, Walked};
@@ -51,20 +52,15 @@ impl Attempts {
         }
         let is_array = detail.job.is_array && index.is_none();
         let states = vec![TaskState::Completed, TaskState::Failed, TaskState::Cancelled];
-        let mut filter = TaskFilter { job, index, states, limit: MAX_PAGE_SIZE, after: None };
+        let filter = TaskFilter { job, index, states, limit: MAX_PAGE_SIZE, after: None };
         let mut latest = BTreeMap::new();
-        loop {
-            let page = session.api.tasks(filter.clone(), session.consistency).await?;
-            for task in page.tasks.iter().filter(|task| !task.worker_names.is_empty()) {
-                let id =
-                    AttemptId { task: TaskId { job, index: task.index }, number: task.attempt };
-                latest.insert(task.index, (id, task.worker_names.len() as u32));
-            }
-            filter.after = page.next;
-            if filter.after.is_none() {
-                return Ok(Attempts { latest, is_array });
-            }
+        let mut tasks = pages::tasks(session.api, filter, session.consistency);
+        while let Some(task) = tasks.try_next().await? {
+            let id = AttemptId { task: TaskId { job, index: task.index }, number: task.attempt };
+            let nodes = task.worker_names.len() as u32;
+            latest.extend((nodes > 0).then_some((task.index, (id, nodes))));
         }
+        Ok(Attempts { latest, is_array })
     }
 
     pub fn is_empty(&self) -> bool {

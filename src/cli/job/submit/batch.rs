@@ -23,7 +23,7 @@ struct Job {
 pub async fn run(args: SubmitArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let (mut jobs, warnings) = prepare(&args, session).await?;
     if jobs.len() > 1 {
-        warnings.iter().for_each(|it| session.screen.note(format!("drigs: warning: {it}")));
+        session.screen.warn(&warnings);
         return Box::pin(run_several(&args, jobs, session)).await;
     }
     let submitted = send(&args.send, jobs.remove(0).0, args.owner(), warnings, session).await?;

@@ -263,9 +263,7 @@ impl Upload {
         let (summary, walked) =
             progress::show(screen, "uploading", Some(self.size.0), &|| counts.done(), uploading)
                 .await?;
-        for warning in walked.changed.iter().chain(&walked.skipped) {
-            screen.note(format!("drigs: warning: {warning}"));
-        }
+        screen.warn(walked.changed.iter().chain(&walked.skipped));
         if self.size > Files::MAX_SIZE {
             screen.note(format!("uploaded {} of files; sent {}", self.size, Bytes(counts.sent())));
         }

@@ -66,7 +66,7 @@ fn has_long_name(flag: &Arg, long: &str) -> bool {
 }
 
 /// Returns the index of the first positional argument at or after `from`. Returns `None` if there is none before `--`.
-fn first_positional(args: &[OsString], from: usize, command: &Command) -> Option<usize> {
+pub fn first_positional(args: &[OsString], from: usize, command: &Command) -> Option<usize> {
     let mut index = from;
     while let Some(arg) = args.get(index) {
         let arg = arg.to_str().unwrap_or("bare");
@@ -76,16 +76,19 @@ fn first_positional(args: &[OsString], from: usize, command: &Command) -> Option
         if arg == "-" || !arg.starts_with('-') {
             return Some(index);
         }
-        index += if takes_next(arg, command) { 2 } else { 1 };
+        let before_flag =
+            args.get(index + 1).is_some_and(|it| it.to_string_lossy().starts_with('-'));
+        index += if takes_next(arg, before_flag, command) { 2 } else { 1 };
     }
     None
 }
 
-/// Returns whether this flag takes the next argument as its value.
-fn takes_next(arg: &str, command: &Command) -> bool {
+/// Returns whether this flag takes the next argument as its value. An optional value is never a flag.
+fn takes_next(arg: &str, before_flag: bool, command: &Command) -> bool {
     if let Some(long) = arg.strip_prefix("--") {
-        let mut flags = command.get_arguments();
-        return flags.any(|flag| has_long_name(flag, long) && flag.get_action().takes_values());
+        let flag = command.get_arguments().find(|flag| has_long_name(flag, long));
+        let values = flag.and_then(Arg::get_num_args);
+        return values.is_some_and(|it| it.takes_values() && (it.min_values() > 0 || !before_flag));
     }
     // In combined short flags such as `-WG2`, the first flag with a value takes the rest of the argument, or the next one.
     let letters: Vec<char> = arg.chars().skip(1).collect();

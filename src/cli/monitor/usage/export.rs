@@ -1,9 +1,10 @@
 //! `drigs usage --export`: writes the cluster's job history as a trace for `drigs simulate`.
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{collections::BTreeMap, fs, future::ready, path::Path};
 
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{StreamExt as _, TryStreamExt as _};
 
+use crate::context::pages;
 use crate::{Failure, Session};
 use drigs_client::api::{Api, Consistency, JobDetail, JobFilter, JobView, TaskFilter, TaskView};
 use drigs_core::model::{Array, IndexSet, JobSpec, Millis, Timestamp, counted};
@@ -24,26 +25,14 @@ pub async fn run(
 ) -> Result<(), Failure> {
     let now = session.screen.now();
     let machines = machines(session.api, session.consistency).await?;
-    let mut jobs = Vec::new();
-    let mut before = None;
-    loop {
-        let filter = JobFilter { finished: true, limit: PAGE, before, ..JobFilter::default() };
-        let page = session.api.jobs(filter, session.consistency).await?;
-        // Job IDs increase with submission time, so all later pages are older.
-        let is_last_page =
-            page.next.is_none() || page.jobs.iter().any(|job| job.submitted_at < since);
-        let ran = page
-            .jobs
-            .into_iter()
-            .filter(|job| job.submitted_at >= since && job.started_at.is_some());
-        let (api, consistency) = (session.api, session.consistency);
-        let read = stream::iter(ran).map(|view| job(api, consistency, view, now));
-        jobs.extend(read.buffered(CONCURRENCY).try_collect::<Vec<Job>>().await?);
-        before = page.next;
-        if is_last_page {
-            break;
-        }
-    }
+    let (api, consistency) = (session.api, session.consistency);
+    let filter = JobFilter { finished: true, limit: PAGE, ..JobFilter::default() };
+    // Job IDs increase with submission time, so all later jobs of the listing are older.
+    let ran = pages::jobs(api, filter, consistency)
+        .try_take_while(|job| ready(Ok(job.submitted_at >= since)))
+        .try_filter(|job| ready(job.started_at.is_some()));
+    let read = ran.map_err(Failure::from).map_ok(|view| job(api, consistency, view, now));
+    let jobs: Vec<Job> = read.try_buffered(CONCURRENCY).try_collect().await?;
     // Jobs were listed newest first; the trace is chronological.
     let lines = machines.iter().map(Machine::line).chain(jobs.iter().rev().map(Job::line));
     let text: String = lines.map(|line| line + "\n").collect();
@@ -131,17 +120,7 @@ async fn tasks(
     consistency: Consistency,
     detail: &JobDetail,
 ) -> Result<Vec<TaskView>, Failure> {
-    let mut tasks = Vec::new();
-    let mut after = None;
-    while tasks.len() < MAX_TASKS {
-        let (job, limit) = (detail.job.job_id, PAGE);
-        let filter = TaskFilter { job, index: None, states: Vec::new(), limit, after };
-        let page = api.tasks(filter, consistency).await?;
-        tasks.extend(page.tasks);
-        after = page.next;
-        if after.is_none() {
-            break;
-        }
-    }
-    Ok(tasks)
+    let job = detail.job.job_id;
+    let filter = TaskFilter { job, index: None, states: Vec::new(), limit: PAGE, after: None };
+    Ok(pages::tasks(api, filter, consistency).take(MAX_TASKS).try_collect().await?)
 }

@@ -9,7 +9,7 @@ use crate::slurm::{
     nodes::{self, Node},
 };
 use drigs_client::api::{Api as _, ApiError, Consistency, GpuView, QueueView, WorkerView};
-use drigs_core::model::{Bytes, QueueName, tmp_disk};
+use drigs_core::model::{Bytes, IndexSet, QueueName, tmp_disk};
 
 pub struct Cluster {
     /// The default partition, followed by the others in the order of their names.
@@ -23,8 +23,8 @@ pub struct NodeInfo {
     pub name: String,
     pub node: Node,
     pub worker: WorkerView,
-    /// The number of all GPUs and of allocated GPUs, by their type in `--gres`.
-    gpus: BTreeMap<String, (u32, u32)>,
+    /// The number of GPUs and the device ids of the allocated ones, by their type in `--gres`.
+    gpus: BTreeMap<String, (u32, Vec<String>)>,
 }
 
 /// A node's state in Slurm's terms. `sinfo` sorts states in the reverse of the order in which the variants are declared.
@@ -47,11 +47,12 @@ impl Cluster {
             api.gpus(consistency)
         )?;
         queues.sort_by_key(|queue| !is_default(queue));
-        let mut types = BTreeMap::<String, BTreeMap<String, (u32, u32)>>::new();
-        for GpuView { worker, model_name, held_by, .. } in gpus {
+        let mut types = BTreeMap::<String, BTreeMap<String, (u32, Vec<String>)>>::new();
+        for GpuView { worker, model_name, held_by, device_id, .. } in gpus {
             let (all, used) =
                 types.entry(worker).or_default().entry(gpu_type(&model_name)).or_default();
-            (*all, *used) = (*all + 1, *used + u32::from(!held_by.is_empty()));
+            *all += 1;
+            used.extend((!held_by.is_empty()).then_some(device_id));
         }
         let known: Vec<Node> = workers.iter().map(Node::from).collect();
         let names = nodes::host_names(&known);
@@ -75,7 +76,8 @@ impl NodeInfo {
         let worker = &self.worker;
         match (worker.state(), worker.running) {
             ("UNREACHABLE", _) => NodeState::Down,
-            ("READY", 0) => NodeState::Idle,
+            // A job that only uploads still runs, but has no resources.
+            ("READY", _) if worker.cpus_used.0 == 0 => NodeState::Idle,
             ("READY", _) if worker.cpus_used >= worker.cpus => NodeState::Allocated,
             ("READY", _) => NodeState::Mixed,
             (_, 0) => NodeState::Drained,
@@ -125,8 +127,8 @@ impl NodeInfo {
         list_or_null(self.gpus.iter().map(|(name, (all, _))| format!("gpu:{name}:{all}")))
     }
 
-    pub fn gres_used(&self) -> String {
-        list_or_null(self.gpus.iter().map(|(name, (_, used))| format!("gpu:{name}:{used}")))
+    pub fn gres_used(&self, with_indices: bool) -> String {
+        list_or_null(self.gpus.iter().map(|(name, (_, used))| gres_entry(name, used, with_indices)))
     }
 }
 
@@ -176,6 +178,16 @@ pub fn gpu_type(model: &str) -> String {
     let mut words = model.split(|c: char| !c.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
     let numbered = words.clone().find(|word| word.contains(|c: char| c.is_ascii_digit()));
     numbered.or(words.next_back()).unwrap_or("gpu").to_ascii_lowercase()
+}
+
+/// Counts the GPUs of one type, as in `gpu:t4:2`, or with their indices, as in `gpu:t4:2(IDX:0-1)`.
+pub fn gres_entry(name: &str, devices: &[String], with_indices: bool) -> String {
+    let indices = devices.iter().filter_map(|it| it.trim_start_matches("gpu-").parse::<u32>().ok());
+    match (with_indices, devices.len()) {
+        (false, count) => format!("gpu:{name}:{count}"),
+        (true, 0) => format!("gpu:{name}:0(IDX:N/A)"),
+        (true, count) => format!("gpu:{name}:{count}(IDX:{})", indices.collect::<IndexSet>()),
+    }
 }
 
 fn list_or_null(items: impl Iterator<Item = String>) -> String {

@@ -206,7 +206,7 @@ fn node(node: &NodeInfo, cluster: &Cluster) -> Value {
         "features": or_empty(node.features()),
         "active_features": or_empty(node.features()),
         "gres": or_empty(node.gres()),
-        "gres_used": or_empty(node.gres_used()),
+        "gres_used": or_empty(node.gres_used(false)),
         "tres": tres_text(total),
         "tres_used": tres_text(allocated),
     })

@@ -72,7 +72,7 @@ pub const FIELDS: &[NodeField] = &[
     NodeField::new('Z', "Threads", "THREADS", |_| "1".into()),
     NodeField::new('z', "SocketCoreThread", "S:C:T", |it| format!("1:{}:1", minimum(it, cpus))),
     NodeField::new(' ', "AllocMem", "ALLOCMEM", |it| first(it, |node| (node.allocated().memory.0 >> 20).to_string())),
-    NodeField::new(' ', "GresUsed", "GRES_USED", |it| first(it, NodeInfo::gres_used)),
+    NodeField::new(' ', "GresUsed", "GRES_USED", |it| first(it, |node| node.gres_used(true))),
     NodeField::new(' ', "StateComplete", "STATECOMPLETE", |it| first(it, |node| complete_state(node).to_ascii_lowercase())),
 ];
 

@@ -119,7 +119,7 @@ async fn show(words: &[String], oneliner: bool, details: bool) -> Result<String,
                 rows.iter().map(|row| show::job(row, gpus.as_deref())).collect()
             }
         },
-        Some("nodes" | "nodename") => show_nodes(name, gpus_if(details).await?.as_deref()).await?,
+        Some("nodes" | "nodename") => show_nodes(name, details).await?,
         Some("partitions" | "partitionname") => show_partitions(name).await?,
         Some("configuration") => {
             let rules = Context::connect()?.client.rules(Consistency::Linearizable).await;
@@ -214,17 +214,14 @@ async fn show_jobs(ids: Option<&str>) -> Result<Vec<Row>, Failure> {
     }
 }
 
-async fn show_nodes(
-    list: Option<&str>,
-    gpus: Option<&[GpuView]>,
-) -> Result<Vec<Vec<String>>, Failure> {
+async fn show_nodes(list: Option<&str>, details: bool) -> Result<Vec<Vec<String>>, Failure> {
     let cluster = Cluster::fetch(&Context::connect()?).await;
     let cluster = cluster.map_err(|error| load_error("slurm_load_node", &error))?;
     let Some(list) = list else {
-        return Ok(cluster.nodes.iter().map(|node| show::node(node, &cluster, gpus)).collect());
+        return Ok(cluster.nodes.iter().map(|node| show::node(node, &cluster, details)).collect());
     };
     let find = |name: &String| match cluster.nodes.iter().find(|it| it.node.is_named(name)) {
-        Some(node) => Ok(show::node(node, &cluster, gpus)),
+        Some(node) => Ok(show::node(node, &cluster, details)),
         None => Err(plain_error(&format!("Node {name} not found"))),
     };
     expand(list)?.iter().map(find).collect()
@@ -382,7 +379,7 @@ async fn update(words: &[String]) -> Result<(), Failure> {
     }
     let Some(list) = take("nodename") else {
         return Err(Failure::failed(
-            "`scontrol update` needs JobId=ID or NodeName=HOSTS; to change a partition, use `drigs queue-set`",
+            "`scontrol update` needs JobId=ID or NodeName=HOSTS; to change a partition, use `drigs queue set`",
         ));
     };
     let (state, reason) = (take("state").unwrap_or_default(), take("reason"));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::cluster::{Cluster, NodeInfo, gpu_type, is_default};
+use super::cluster::{Cluster, NodeInfo, gpu_type, gres_entry, is_default};
 use super::format::one_line;
 use super::job_fields::{self as field, limit, non_empty, or_null};
 use super::jobs::{MIN_JOB_AGE, Resources, Row, whole_cpus};
@@ -11,7 +11,7 @@ use super::units::{Unit, long_duration, time};
 use crate::slurm::context::{CLUSTER_NAME, VERSION, now};
 use crate::slurm::hostlist;
 use drigs_client::api::{GpuView, QueueView};
-use drigs_core::model::{AttemptId, IndexSet, JobSpec, TaskId, WorkerId};
+use drigs_core::model::{AttemptId, JobSpec, TaskId, WorkerId};
 
 /// Joins the lines of a record. With `oneliner`, the record is one line.
 pub fn record(lines: Vec<String>, oneliner: bool) -> String {
@@ -109,23 +109,16 @@ fn allocation(row: &Row, gpus: &[GpuView]) -> Vec<String> {
     [total].into_iter().chain(row.workers().iter().map(node)).collect()
 }
 
-/// Counts GPUs by type, as in `gpu:t4:2`, or with their indices, as in `gpu:t4:2(IDX:0-1)`.
 fn gres<'a>(gpus: impl Iterator<Item = &'a GpuView>, with_indices: bool) -> String {
-    let mut types = BTreeMap::<String, Vec<&str>>::new();
+    let mut types = BTreeMap::<String, Vec<String>>::new();
     for gpu in gpus {
-        let index = gpu.device_id.trim_start_matches("gpu-");
-        types.entry(gpu_type(&gpu.model_name)).or_default().push(index);
+        types.entry(gpu_type(&gpu.model_name)).or_default().push(gpu.device_id.clone());
     }
-    let entry = |(name, indices): (&String, &Vec<&str>)| {
-        let set: IndexSet = indices.iter().filter_map(|index| index.parse::<u32>().ok()).collect();
-        let list = if with_indices { format!("(IDX:{set})") } else { String::new() };
-        format!("gpu:{name}:{}{list}", indices.len())
-    };
-    types.iter().map(entry).collect::<Vec<_>>().join(",")
+    Vec::from_iter(types.iter().map(|(name, ids)| gres_entry(name, ids, with_indices))).join(",")
 }
 
-/// With the cluster's `gpus`, adds the lines of `--details`. The lines are in Slurm's order, on which tools rely.
-pub fn node(node: &NodeInfo, cluster: &Cluster, gpus: Option<&[GpuView]>) -> Vec<String> {
+/// The lines are in Slurm's order, on which tools rely.
+pub fn node(node: &NodeInfo, cluster: &Cluster, details: bool) -> Vec<String> {
     let (name, total, allocated) = (&node.name, node.total(), node.allocated());
     let (cpus, address) = (total.cpus, node.node.host_address());
     let [memory, allocated_memory] = [total, allocated].map(|it| it.memory.0 >> 20);
@@ -143,10 +136,7 @@ pub fn node(node: &NodeInfo, cluster: &Cluster, gpus: Option<&[GpuView]>) -> Vec
         format!("ActiveFeatures={}", node.features()),
         format!("Gres={}", node.gres()),
     ];
-    lines.extend(gpus.map(|gpus| {
-        let used = gpus.iter().filter(|it| it.worker == node.worker.name && !it.held_by.is_empty());
-        format!("GresUsed={}", non_empty(gres(used, true)).unwrap_or_else(|| node.gres_used()))
-    }));
+    lines.extend(details.then(|| format!("GresUsed={}", node.gres_used(true))));
     lines.push(format!(
         "NodeAddr={address} NodeHostName={} Version={}",
         node.worker.name, node.worker.version
