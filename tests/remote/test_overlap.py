@@ -131,7 +131,7 @@ class Handovers(OverlapTest):
             begun = wait_for("the download", self.partial)
             self.finish(self.submit("--", "true"))
             other = self.occupy()
-            self.assertIn("other jobs got its GPUs", self.explain(job))
+            self.assertIn("other jobs got its GPUs", self.cluster.drigs("events", "--job", job).stdout)
             self.assertEqual((self.status(job), self.partial()), ("QUEUED", begun))
         self.preparation(job)
         self.assertLess(self.received_for(["cancel", other], job), 0.05 * SIZE)
@@ -141,9 +141,8 @@ class Handovers(OverlapTest):
         with slow_link(self.worker):
             job = self.cold_job()
             self.occupy()
-            self.cluster.drigs("cancel", job)
-            self.finish(job, "CANCELLED")
             ((partial, _),) = self.partial()
+            self.cluster.drigs("cancel", job)
         wait_for("the download to be deleted", lambda: not partial.parent.exists())
 
 

@@ -5,7 +5,7 @@ use std::{
     io,
     os::unix::fs::chown,
     path::Path,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
@@ -48,7 +48,7 @@ impl DatasetDownload {
     ///
     /// If the caller is cancelled, the download continues with the client of a `preparation`, for as long as the controllers permit.
     pub async fn run(self, held: File, client: Client, preparation: Client) -> anyhow::Result<()> {
-        let Some(lock) = self.lock().await? else { return Ok(()) };
+        let Some(lock) = self.lock(&client).await? else { return Ok(()) };
         let (_caller, waits) = watch::channel(());
         let client = Client { fallback: Some((waits, Arc::new(preparation))), ..client };
         tokio::spawn(self.fill([held, lock], client)).await?
@@ -69,8 +69,10 @@ impl DatasetDownload {
     }
 
     /// Returns the lock for filling the entry, or `None` once it is complete. Polls, so that the wait can be cancelled.
-    async fn lock(&self) -> io::Result<Option<File>> {
+    async fn lock(&self, client: &Client) -> io::Result<Option<File>> {
         loop {
+            // The download that holds the lock is this one's progress.
+            client.transferred.fetch_max(self.fills.written(&self.name), Relaxed);
             let entry = self.entry.clone();
             let check = move || {
                 let file = cache::open(&entry.sibling(FILL_LOCK))?;

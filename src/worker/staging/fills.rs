@@ -40,6 +40,12 @@ impl Fills {
         fill
     }
 
+    /// Returns the bytes that the running download of a dataset has written.
+    pub fn written(&self, name: &str) -> u64 {
+        let found = self.0.lock().iter().filter_map(Weak::upgrade).find(|it| it.name == name);
+        found.map_or(0, |it| it.written.load(Relaxed))
+    }
+
     /// Returns [`Report::slow_datasets`](drigs_client::rpc::session::Report::slow_datasets).
     pub fn slow(&self) -> Vec<String> {
         let mut all = self.0.lock();
