@@ -75,7 +75,7 @@ class Uploads(OverlapTest):
             job = self.submit("--artifacts", "data", *sh(WRITE))
             self.wait_for_explanation(job, "GPUs are free")
             self.assertEqual(self.cluster.drigs("slurm", "sinfo", "-hn", self.worker.name, "-o", "%t").stdout, "idle\n")
-            self.assertRegex(self.cluster.drigs("cancel", job).stderr, f"^asked to cancel {job}, .* still completes")
+            self.cluster.drigs("cancel", job)
         self.finish(job)
 
     def test_an_urgent_job_does_not_wait_for_a_checkpoint_and_the_resume_downloads_nothing(self):

@@ -1,13 +1,12 @@
 //! Job actions: `drigs cancel`, `hold`, `release` and `requeue`.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use clap::Args;
 use futures::TryStreamExt as _;
 use serde::Serialize;
 
-use crate::context::pages;
-use crate::{Failure, Session};
+use crate::{Failure, Session, context::pages};
 use drigs_client::api::{
     ApiError, ErrorKind, JobAction, JobFilter, JobView, MAX_CANCELLED, TargetRef, TaskFilter,
 };
@@ -54,7 +53,6 @@ pub struct CancelArgs {
 const PAGE_SIZE: u32 = 1000;
 /// From this many jobs on, they are cancelled in batches.
 const MIN_BATCH: usize = 20;
-const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn cancel(args: CancelArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let by_filter = args.user.is_some()
@@ -62,8 +60,7 @@ pub async fn cancel(args: CancelArgs, session: &mut Session<'_>) -> Result<(), F
         || args.queue.is_some()
         || !args.states.is_empty();
     if !by_filter {
-        let actions = args.targets.into_iter().map(|target| (target, JobAction::Cancel));
-        return cancel_each(actions.collect(), &BTreeSet::new(), session).await;
+        return apply_to_all("cancelled", args.targets, JobAction::Cancel, session).await;
     }
     let has_tasks = args.targets.iter().any(|target| matches!(target, TargetRef::Task(_)));
     if has_tasks || (!args.targets.is_empty() && args.states.is_empty()) {
@@ -92,37 +89,13 @@ pub async fn cancel(args: CancelArgs, session: &mut Session<'_>) -> Result<(), F
     let cancelled =
         cancel_in_batches(whole.map(|job| (&job.user, job.job_id)).collect(), session).await;
     let actions = jobs.iter().map(|job| (TargetRef::Job(job.job_id), cancel_action(job, states)));
-    cancel_each(actions.collect(), &cancelled, session).await
-}
-
-/// Cancels the jobs that are not yet `cancelled`, and reports all.
-async fn cancel_each(
-    actions: Vec<(TargetRef, JobAction)>,
-    cancelled: &BTreeSet<JobId>,
-    session: &mut Session<'_>,
-) -> Result<(), Failure> {
-    let are_few = actions.len() < MIN_BATCH;
-    let send = async |target: TargetRef, action, session: &mut Session<'_>| {
-        if !cancelled.contains(&target.job()) {
-            perform(target, action, session).await?;
-        }
-        let what = describe(target, action);
-        Ok(match are_few && action == JobAction::Cancel && is_uploading(target, session).await {
-            true => format!(
-                "asked to cancel {what}, which is uploading its results; a command that has already succeeded still completes"
-            ),
-            false => format!("cancelled {what}"),
-        })
+    let send = async |target: TargetRef, action, session: &mut Session<'_>| match cancelled
+        .contains(&target.job())
+    {
+        true => Ok(target.to_string()),
+        false => perform_and_describe(target, action, session).await,
     };
-    send_all("cancelled", actions, send, session).await
-}
-
-/// Only the text of an explanation tells that a running task's command has ended, and nothing tells how it ended.
-async fn is_uploading(target: TargetRef, session: &Session<'_>) -> bool {
-    let asking = session.api.explain(target, session.consistency);
-    let Ok(Ok(answer)) = tokio::time::timeout(EXPLAIN_TIMEOUT, asking).await else { return false };
-    let says = |text: &str| answer.lines.iter().any(|line| line.contains(text));
-    !answer.state.is_final() && (says("is uploading its results") || says("its command has ended"))
+    send_all("cancelled", actions.collect(), send, session).await
 }
 
 /// Cancels many jobs, each given with its owner, and returns those that it has cancelled. The caller cancels the others one by one,
@@ -218,15 +191,16 @@ pub(crate) async fn apply_to_all(
     session: &mut Session<'_>,
 ) -> Result<(), Failure> {
     let actions = targets.into_iter().map(|target| (target, action)).collect();
-    let send = async |target, action, session: &mut Session<'_>| {
-        perform(target, action, session).await?;
-        Ok(format!("{done} {}", describe(target, action)))
-    };
-    send_all(done, actions, send, session).await
+    send_all(done, actions, perform_and_describe, session).await
 }
 
-fn describe(target: TargetRef, action: JobAction) -> String {
-    match action {
+async fn perform_and_describe(
+    target: TargetRef,
+    action: JobAction,
+    session: &mut Session<'_>,
+) -> Result<String, ApiError> {
+    perform(target, action, session).await?;
+    Ok(match action {
         JobAction::CancelInStates(states) | JobAction::RequeueInStates(states) => {
             format!("the {states} tasks of {target}")
         }
@@ -235,7 +209,7 @@ fn describe(target: TargetRef, action: JobAction) -> String {
         | JobAction::Release
         | JobAction::Requeue
         | JobAction::SetPriority(_) => target.to_string(),
-    }
+    })
 }
 
 /// Sends one request for each job or task, and reports the results. `send` returns a description of what it changed. An error that
@@ -251,7 +225,7 @@ pub(crate) async fn send_all<R>(
     for (target, request) in requests {
         match send(target, request, session).await {
             Ok(changed) => {
-                session.screen.note(changed);
+                session.screen.note(format!("{done} {changed}"));
                 results.push(ActionResult { id: target.to_string(), done });
             }
             Err(error) if is_fatal(&error) => {
@@ -268,7 +242,10 @@ pub(crate) async fn send_all<R>(
         }
     }
     session.screen.report(&results)?;
-    failed.map_or(Ok(()), Err)
+    match failed {
+        Some(failure) => Err(failure),
+        None => Ok(()),
+    }
 }
 
 /// Returns whether an error (cluster unavailable or access denied) would repeat for every remaining job, so the command should

@@ -57,7 +57,7 @@ pub async fn run(args: UpdateArgs, session: &mut Session<'_>) -> Result<(), Fail
         for warning in session.api.update_job(request).await?.warnings {
             session.screen.note(format!("drigs: warning: job {target}: {warning}"));
         }
-        Ok(format!("updated {target}"))
+        Ok(target.to_string())
     };
     job_actions::send_all("updated", requests, send, session).await
 }

@@ -655,9 +655,7 @@ fn job_actions() {
         ! cancelled 3
         ! cancelled 14.3
         ? act Job(JobId(3)) Cancel by ada
-        ? explain Job(JobId(3))
         ? act Task(TaskId { job: JobId(14), index: 3 }) Cancel by ada
-        ? explain Task(TaskId { job: JobId(14), index: 3 })
     "#]],
     );
     check(
@@ -698,11 +696,8 @@ fn job_actions() {
             ? jobs JobFilter { ids: [], states: [], user: Some("eve"), queue: None, name: None, finished: false, limit: 1000, before: None, since: None } Linearizable
             ? jobs JobFilter { ids: [], states: [], user: Some("eve"), queue: None, name: None, finished: false, limit: 1000, before: Some(JobId(15)), since: None } Linearizable
             ? act Job(JobId(16)) Cancel by ada
-            ? explain Job(JobId(16))
             ? act Job(JobId(15)) Cancel by ada
-            ? explain Job(JobId(15))
             ? act Job(JobId(14)) Cancel by ada
-            ? explain Job(JobId(14))
         "#]],
     );
     check(
