@@ -16,6 +16,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +35,7 @@ TRAIN = """
 import os, signal, sys, time
 began, stops = time.time(), []
 signal.signal(signal.SIGTERM, lambda *_: stops.append(1))
+os.utime("/var/tmp/times")
 import numpy as np
 saved, steps = os.environ["DRIGS_CHECKPOINT_DIR"] + "/state.npz", int(sys.argv[1])
 data = np.fromfile(sys.argv[2], np.uint8)
@@ -142,8 +144,8 @@ def sweep(wheels: str, program: Path | None) -> Figures:
         began = time.time()
         for number in range(JOBS):
             submit(number, False)
-        wait_for("a first job on each machine", lambda: all(runs()))
-        time.sleep(STEPS / 16)
+        wait_for("a first job on each machine", lambda: all((it.disk / "tmp/times").stat().st_mtime > began for it in machines))
+        time.sleep(STEPS / 30)
         submit(JOBS, True)
         queue = ["drigs", "jobs", "-ojson"] if program else ["squeue", "-h", "-o", "job_id"]
         wait_for("all jobs", lambda: "job_id" not in machines[0].run(*queue).stdout, timeout=600, interval=2)
@@ -151,6 +153,7 @@ def sweep(wheels: str, program: Path | None) -> Figures:
     steps = [it[2] for gpu in by_gpu for it in gpu]
     if (len(steps), sum(steps)) != (JOBS + 2, JOBS * STEPS + URGENT_STEPS):
         sys.exit(f"expected one preemption and no repeated step, but the attempts ran {steps} steps")
+    print("  seconds between commands:", [[round(b[0] - a[1], 1) for a, b in pairwise(gpu)] for gpu in by_gpu], file=sys.stderr)
     busy = sum(end - start for gpu in by_gpu for start, end, _ in gpu)
     return {
         "in commands, from each GPU's first": busy / sum(gpu[-1][1] - gpu[0][0] for gpu in by_gpu),
