@@ -16,7 +16,7 @@ fn stalled(lines: &str) -> Fixture {
     fixture(&format!(
         "worker a gpus 2xT4:16G prepares
          dataset create ann d k1 stored tree 1M
-         job cold gpus 2 dataset d priority 5
+         job cold gpus 2 dataset d prio 5
          follow
          {lines}"
     ))
@@ -46,13 +46,13 @@ fn hand_over(fixture: &mut Fixture) -> Vec<u64> {
 fn only_a_suitable_job_gets_the_gpus() {
     let cases: [(&str, &[u64]); 8] = [
         ("", &[]),
-        ("job j gpus 2 priority 5", &[2]),
-        ("job j gpus 2 priority 5\nstart 1.0.1", &[]),
-        ("job j gpus 2 priority 5\nhold 1", &[]),
-        ("job j gpus 2 priority 4", &[]),
-        ("job j gpus 1 priority 5", &[]),
-        ("job j gpus 1 priority 5 limit 5m array 0-9", &[2, 2]),
-        ("job j gpus 2 priority 5 dataset d\njob j gpus 2 priority 5", &[3]),
+        ("job j gpus 2 prio 5", &[2]),
+        ("job j gpus 2 prio 5\nstart 1.0.1", &[]),
+        ("job j gpus 2 prio 5\nhold 1", &[]),
+        ("job j gpus 2 prio 4", &[]),
+        ("job j gpus 1 prio 5", &[]),
+        ("job j gpus 1 prio 5 limit 5m array 0-9", &[2, 2]),
+        ("job j gpus 2 prio 5 dataset d\njob j gpus 2 prio 5", &[3]),
     ];
     for (lines, jobs) in cases {
         assert_eq!(hand_over(&mut stalled(lines)), jobs, "{lines}");
@@ -61,7 +61,7 @@ fn only_a_suitable_job_gets_the_gpus() {
 
 #[test]
 fn any_number_of_handovers_leaves_the_task_first_in_the_queue() {
-    let mut it = stalled("job j gpus 2 priority 5 array 0-99");
+    let mut it = stalled("job j gpus 2 prio 5 array 0-99");
     for index in 0..50 {
         assert_eq!(hand_over(&mut it), [2]);
         run(&mut it, &format!("end 2.{index}.1 ok"));
@@ -83,7 +83,7 @@ proptest! {
     ) {
         let mut it = stalled(&format!("policy {order}"));
         for (gpus, priority, flags) in &jobs {
-            run(&mut it, &format!("job j gpus {gpus} priority {priority} {flags}"));
+            run(&mut it, &format!("job j gpus {gpus} prio {priority} {flags}"));
         }
         for job in hand_over(&mut it) {
             let (gpus, priority, flags) = jobs[job as usize - 2];
