@@ -10,7 +10,7 @@ use crate::{
     state::{Command, State, Target},
 };
 
-/// Maximum number of jobs whose attempts one search tries. Each needs a copy of the state.
+/// Maximum number of attempts that one search for a handover examines. Each needs a copy of the state.
 const MAX_TRIED: usize = 4;
 const MAX_PLACEMENTS: usize = 512;
 

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 /// Remaining time from which a download is slow.
 const SLOW: Duration = Duration::from_secs(30);
-/// Time for which a download runs before its rate counts.
+/// Minimum time over which the rate of a download is measured.
 const MIN_SAMPLE: Duration = Duration::from_secs(3);
 
 #[derive(Default)]

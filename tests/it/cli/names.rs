@@ -73,7 +73,7 @@ fn a_name_selects_my_newest_job_with_exactly_that_name() {
     user.stdout(&["cancel", "-u", "namer"]);
 }
 
-/// A retry looked up the last job again, and found a newer one (skypilot-org/skypilot#10025).
+/// The last job is chosen once, so a newer submission cannot replace it (skypilot-org/skypilot#10025).
 #[test]
 fn a_follower_stays_with_its_job() {
     let user = person("follower");
