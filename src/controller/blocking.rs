@@ -17,7 +17,7 @@ use std::{
 };
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{sync::Notify, task::AbortHandle};
 
 /// Runs blocking work on threads or, in simulation, on the current runtime.
@@ -193,23 +193,19 @@ async fn run_simulated<R: 'static>(
 }
 
 impl<R: 'static> SimulatedActor<R> {
-    fn queue(&self) -> MutexGuard<'_, VecDeque<R>> {
-        self.queue.lock()
-    }
-
     fn has_requests(&self) -> bool {
-        !self.queue().is_empty()
+        !self.queue.lock().is_empty()
     }
 
     /// Runs the actor once on its queue, from which it takes one or more requests. If the actor stops, the remaining requests are
     /// discarded.
     fn serve(&self) {
         let mut actor = self.actor.lock();
-        let Some(first) = self.queue().pop_front() else { return };
-        let mut rest = std::iter::from_fn(|| self.queue().pop_front());
+        let Some(first) = self.queue.lock().pop_front() else { return };
+        let mut rest = std::iter::from_fn(|| self.queue.lock().pop_front());
         if actor.serve(first, &mut rest).is_break() {
             self.stopped.store(true, Ordering::SeqCst);
-            self.queue().clear();
+            self.queue.lock().clear();
         }
     }
 }
@@ -225,7 +221,7 @@ impl<R: 'static> Mailbox<R> {
                 if simulated.stopped.load(Ordering::SeqCst) {
                     return Err(request);
                 }
-                simulated.queue().push_back(request);
+                simulated.queue.lock().push_back(request);
                 simulated.wakeup.notify_one();
                 Ok(())
             }

@@ -1,10 +1,8 @@
 //! Lets `drigs run`, `shell` and `exec`, which stay attached to a job, keep waiting while the controllers are unavailable.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use drigs_client::api::stream::{Duplex, StreamRequest};
@@ -45,11 +43,11 @@ impl RetryingClient {
             let mut error = match self.client.handle(call.clone()).await {
                 Err(error) if error.kind == ErrorKind::Unavailable => error,
                 result => {
-                    *self.contact() = Contact::Established;
+                    *self.contact.lock() = Contact::Established;
                     return result;
                 }
             };
-            let contact = *self.contact();
+            let contact = *self.contact.lock();
             // If no controller answers at all, the address is probably wrong.
             if contact == Contact::Never && self.client.workers(Consistency::Stale).await.is_err() {
                 return Err(error);
@@ -61,17 +59,13 @@ impl RetryingClient {
                 }
                 Contact::LostAt(_) => {}
                 Contact::Never | Contact::Established => {
-                    *self.contact() = Contact::LostAt(Instant::now());
+                    *self.contact.lock() = Contact::LostAt(Instant::now());
                     let (cause, minutes) = (sanitize(&error.message), MAX_OUTAGE.as_secs() / 60);
                     print_stderr(format_args!("drigs: {cause}; retrying for {minutes} minutes"));
                 }
             }
             sleep(RETRY_INTERVAL).await;
         }
-    }
-
-    fn contact(&self) -> MutexGuard<'_, Contact> {
-        self.contact.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{
     Request, Status,
@@ -81,7 +81,7 @@ impl Dialer {
     /// Returns the controller addresses in the order in which to try them: the last one that worked, the configured ones, then
     /// those learned from the cluster.
     pub fn addresses(&self) -> Vec<String> {
-        let known = self.lock();
+        let known = self.addresses.lock();
         let others = known.members.iter().filter(|member| !known.seeds.contains(member));
         let mut all: Vec<String> = known.seeds.iter().chain(others).cloned().collect();
         all.sort_by_key(|address| Some(address) != known.preferred.as_ref());
@@ -90,17 +90,17 @@ impl Dialer {
 
     /// Records that the controller at `address` has worked, so that it is tried first from now on.
     pub fn prefer(&self, address: &str) {
-        self.lock().preferred = Some(address.to_owned());
+        self.addresses.lock().preferred = Some(address.to_owned());
     }
 
     /// Returns the controller addresses that were learned from the cluster.
     pub(super) fn members(&self) -> Vec<String> {
-        self.lock().members.clone()
+        self.addresses.lock().members.clone()
     }
 
     /// Replaces the controller addresses that were learned from the cluster.
     pub fn set_members(&self, members: Vec<String>) {
-        self.lock().members = members;
+        self.addresses.lock().members = members;
     }
 
     /// Returns a new connection for bulk data, which is established on its first call. It notices a dead controller only after a
@@ -144,10 +144,6 @@ impl Dialer {
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_frame_size(MAX_HTTP2_FRAME))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Addresses> {
-        self.addresses.lock()
     }
 }
 

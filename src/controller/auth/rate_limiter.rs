@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Limits each caller's request rate with GCRA, a form of token bucket. A caller may send ten seconds' worth of requests at once.
@@ -34,11 +34,11 @@ impl<K: Ord + Clone> RateLimiter<K> {
 
     /// Whether `caller` has exceeded the limit.
     pub fn is_limited(&self, caller: &K, now: Instant) -> bool {
-        self.lock().get(caller).is_some_and(|until| *until > now + BURST_WINDOW)
+        self.refilled_at.lock().get(caller).is_some_and(|until| *until > now + BURST_WINDOW)
     }
 
     pub fn charge(&self, caller: K, now: Instant) {
-        let mut callers = self.lock();
+        let mut callers = self.refilled_at.lock();
         if callers.len() >= MAX_CALLERS && !callers.contains_key(&caller) {
             callers.retain(|_, until| *until > now);
             // If the table is still full, evict the caller that has used the least quota.
@@ -50,10 +50,6 @@ impl<K: Ord + Clone> RateLimiter<K> {
         }
         let until = callers.entry(caller).or_insert(now);
         *until = (*until).max(now) + self.interval;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<K, Instant>> {
-        self.refilled_at.lock()
     }
 }
 

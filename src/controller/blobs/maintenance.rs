@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _, stream};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     sync::{mpsc, oneshot},
     time::{sleep, sleep_until},
@@ -101,7 +101,7 @@ impl Maintenance {
     }
 
     pub fn pause(&self, id: u64, paused: bool) {
-        let (mut pauses, now) = (lock(&self.pauses), Instant::now());
+        let (mut pauses, now) = (self.pauses.lock(), Instant::now());
         pauses.retain(|other, end| *other != id && *end > now);
         pauses.extend(paused.then_some((id, now + MAX_PAUSE)));
     }
@@ -125,7 +125,7 @@ impl Maintenance {
     }
 
     fn check_not_paused(&self) -> Result<(), ApiError> {
-        match lock(&self.pauses).values().any(|end| *end > Instant::now()) {
+        match self.pauses.lock().values().any(|end| *end > Instant::now()) {
             true => Err(unavailable("garbage collection is paused while a backup runs")),
             false => Ok(()),
         }
@@ -174,7 +174,7 @@ impl Collector {
             }
             let error = result.clone().err().map(|error| error.message);
             debug!(error, collected = grace.is_some(), "storage maintenance finished");
-            lock(&self.shared.report).error = error;
+            self.shared.report.lock().error = error;
             if let Some(done) = done {
                 let _ = done.send(result);
             }
@@ -328,7 +328,7 @@ impl Collector {
             );
         }
         self.node.options.metrics.missing_chunks.set(missing.unwrap_or(0) as i64);
-        let mut report = lock(&self.shared.report);
+        let mut report = self.shared.report.lock();
         (report.missing_chunks, report.damaged_jobs) = (missing, jobs);
     }
 
@@ -418,8 +418,4 @@ async fn scrub(node: Arc<Node>) {
             page = disk.index().page(Some(last));
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }

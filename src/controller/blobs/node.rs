@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, future::Shared, stream::FuturesUnordered};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::{
@@ -197,7 +197,7 @@ impl LazyRepository {
         term: u64,
         open: impl FnOnce() -> Answer<Arc<Repository>>,
     ) -> Answer<Arc<Repository>> {
-        let mut slot = self.lock();
+        let mut slot = self.0.lock();
         slot.take_if(|(known, opening)| *known < term || matches!(opening.peek(), Some(Err(_))));
         match slot.get_or_insert_with(|| (term, open().shared())) {
             (known, opening) if *known == term => opening.clone().boxed(),
@@ -207,11 +207,7 @@ impl LazyRepository {
     }
 
     fn opened(&self) -> Option<Arc<Repository>> {
-        self.lock().as_ref()?.1.peek()?.clone().ok()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<(u64, Opening)>> {
-        self.0.lock()
+        self.0.lock().as_ref()?.1.peek()?.clone().ok()
     }
 }
 

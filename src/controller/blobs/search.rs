@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::{
     backend::{Backend, CONCURRENT_HEADERS, Key, Object, Pack, Place, failed},
@@ -34,7 +34,7 @@ impl PackSearch {
     /// Reads a chunk from the packs that are already known.
     pub async fn read(&self, backend: &Backend, key: Key) -> Result<Option<Bytes>, ApiError> {
         let places = {
-            let mut known = self.lock();
+            let mut known = self.known.lock();
             known.was_used = true;
             known.places.get(&backend.prefix).and_then(|it| it.get(&key)).cloned()
         };
@@ -50,7 +50,9 @@ impl PackSearch {
     pub async fn search(&self, backend: &Backend, key: Key) -> Result<Option<Bytes>, ApiError> {
         let guard = self.listing.lock().await;
         let mut packs = backend.packs(key.0).await?;
-        packs.retain(|(pack, _)| !self.lock().packs.contains(&(backend.prefix.clone(), *pack)));
+        packs.retain(|(pack, _)| {
+            !self.known.lock().packs.contains(&(backend.prefix.clone(), *pack))
+        });
         let source = backend.clone();
         let list = move |(pack, len): (Pack, u64)| {
             let source = source.clone();
@@ -59,7 +61,7 @@ impl PackSearch {
         let mut headers =
             stream::iter(packs).map(list).buffer_unordered(CONCURRENT_HEADERS).boxed();
         while let Some((pack, chunks)) = headers.try_next().await? {
-            let mut known = self.lock();
+            let mut known = self.known.lock();
             known.packs.insert((backend.prefix.clone(), pack));
             let places = known.places.entry(backend.prefix.clone()).or_default();
             for (Object { key, place }, _) in chunks {
@@ -73,7 +75,7 @@ impl PackSearch {
     /// Frees the memory if nothing was read since the previous call.
     pub fn release_if_idle(&self) {
         let Ok(_guard) = self.listing.try_lock() else { return };
-        let mut known = self.lock();
+        let mut known = self.known.lock();
         if !std::mem::take(&mut known.was_used) {
             *known = Known::default();
         }
@@ -102,10 +104,6 @@ impl PackSearch {
             }
         }
         Ok(None)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.known.lock()
     }
 }
 

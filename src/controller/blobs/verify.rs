@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::Shared, stream};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::OwnedRwLockReadGuard;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -87,7 +87,7 @@ impl SubmissionVerifier {
     pub async fn verify(&self, node: &Arc<Node>, upload: Upload) -> Result<Verified, ApiError> {
         let pending = self.join(node, &upload)?;
         let result = pending.clone().await;
-        self.lock().retain(|_, it| !it.result.ptr_eq(&pending));
+        self.0.lock().retain(|_, it| !it.result.ptr_eq(&pending));
         result
     }
 
@@ -96,7 +96,7 @@ impl SubmissionVerifier {
         node: &Arc<Node>,
         upload: &Upload,
     ) -> Result<Shared<Answer<Verified>>, ApiError> {
-        let mut running = self.lock();
+        let mut running = self.0.lock();
         running.retain(|_, it| it.requested_at.elapsed() < MAX_IDLE);
         if running.len() >= MAX_VERIFICATIONS && !running.contains_key(upload) {
             return Err(ApiError::new(
@@ -109,10 +109,6 @@ impl SubmissionVerifier {
             .or_insert_with(|| Verification::start(node.clone(), upload.clone()));
         verification.requested_at = Instant::now();
         Ok(verification.result.clone())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Upload, Verification>> {
-        self.0.lock()
     }
 }
 

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 use tracing::debug;
 
@@ -62,7 +62,7 @@ struct JobLoad {
 impl Load {
     /// Replaces the set of jobs that sleep.
     pub fn follow(&self, states: BTreeMap<JobId, JobState>) {
-        let mut jobs = self.jobs();
+        let mut jobs = self.jobs.lock();
         let mut old = std::mem::take(&mut *jobs);
         for (id, state) in states {
             let before = old.remove(&id);
@@ -85,7 +85,7 @@ impl Load {
 
     /// Records that an attempt has passed a readiness check. The first time starts its idle time.
     pub fn record_ready(&self, id: AttemptId) {
-        if let Some(job) = self.jobs().get_mut(&id.task.job)
+        if let Some(job) = self.jobs.lock().get_mut(&id.task.job)
             && !job.attempts.contains_key(&id)
         {
             let now = Instant::now();
@@ -98,11 +98,11 @@ impl Load {
 
     /// Whether a task of the job is known to have been ready, as of the last [`follow`](Self::follow).
     pub fn was_ready(&self, id: JobId) -> bool {
-        self.jobs().get(&id).is_some_and(|job| job.was_ready)
+        self.jobs.lock().get(&id).is_some_and(|job| job.was_ready)
     }
 
     pub fn has_waiting(&self) -> bool {
-        self.jobs().values().any(|job| job.waiting > 0)
+        self.jobs.lock().values().any(|job| job.waiting > 0)
     }
 
     /// Sends reports to the leader through `api`, while there are jobs that sleep. Never returns.
@@ -135,11 +135,7 @@ impl Load {
             idle_for: job.used.map(age),
             attempts: job.attempts.iter().map(attempt).collect(),
         };
-        self.jobs().iter().map(job).collect()
-    }
-
-    fn jobs(&self) -> MutexGuard<'_, BTreeMap<JobId, JobLoad>> {
-        self.jobs.lock()
+        self.jobs.lock().iter().map(job).collect()
     }
 }
 
@@ -157,7 +153,7 @@ impl Counted {
         if self.place == Some((id, None)) {
             return Ok(());
         }
-        let mut jobs = self.load.jobs();
+        let mut jobs = self.load.jobs.lock();
         release(&mut jobs, self.place.take());
         let total: u32 = jobs.values().map(|job| job.waiting).sum();
         let Some(job) = jobs.get_mut(&id) else { return Ok(()) };
@@ -175,7 +171,7 @@ impl Counted {
 
     /// Counts the request as in progress on an attempt. Returns false, and changes nothing, if the attempt's task is asleep.
     pub fn send_to(&mut self, id: AttemptId) -> bool {
-        let mut jobs = self.load.jobs();
+        let mut jobs = self.load.jobs.lock();
         let place = match jobs.get_mut(&id.task.job) {
             None => None,
             Some(job) if !job.state.awake.contains(&id) => return false,
@@ -195,7 +191,7 @@ impl Counted {
 impl Drop for Counted {
     fn drop(&mut self) {
         if self.place.is_some() {
-            release(&mut self.load.jobs(), self.place);
+            release(&mut self.load.jobs.lock(), self.place);
             self.load.changed.notify_one();
         }
     }

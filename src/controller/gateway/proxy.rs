@@ -10,7 +10,7 @@ use axum::{
     response::{IntoResponse as _, Redirect, Response},
 };
 use hyper::upgrade::{self, OnUpgrade, Upgraded};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use serde_json::json;
 use tokio::time::Instant;
@@ -80,13 +80,13 @@ impl Proxy {
 
     /// Checks that the token of the latest request has not been revoked or expired since.
     pub fn check_credential(&self) -> Result<(), ApiError> {
-        let principal = self.state().principal.clone();
+        let principal = self.state.lock().principal.clone();
         principal.map_or(Ok(()), |principal| principal.check())
     }
 
     /// Returns the WebSocket to which the latest request upgraded the connection, if any.
     pub fn take_tunnel(&self) -> Option<Tunnel> {
-        self.state().tunnel.take()
+        self.state.lock().tunnel.take()
     }
 
     pub async fn handle(&self, request: Request) -> Response {
@@ -109,9 +109,9 @@ impl Proxy {
             return Err(Problem::new(ErrorKind::Invalid, detail));
         }
         parts.extensions.insert(ConnectInfo(self.peer));
-        self.state().principal = None;
+        self.state.lock().principal = None;
         let client = self.auth.authenticate(&parts).await?;
-        self.state().principal = Some(client.principal.clone());
+        self.state.lock().principal = Some(client.principal.clone());
         if is_for_models {
             return self.route_by_model(parts, body, &client).await;
         }
@@ -195,7 +195,7 @@ impl Proxy {
             .await
             .map_err(|error| bad_gateway(&url, &error.to_string()))?;
         let (parts, handshake) = response.into_parts();
-        self.state().tunnel = Some(Tunnel { client, task, handshake });
+        self.state.lock().tunnel = Some(Tunnel { client, task, handshake });
         Ok(Response::from_parts(parts, Body::empty()))
     }
 
@@ -305,16 +305,12 @@ impl Proxy {
     /// Writes an audit line for a service request to the process log. Such requests are too frequent to be kept for `drigs events`.
     fn audit(&self, principal: &Principal, prefix: &str) {
         let pair = (principal.to_string(), prefix.to_owned());
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.audited != pair {
             let from = self.peer.address.map(tracing::field::display);
             info!(target: "audit", who = %principal, from, what = ACTION, on = prefix, "allowed");
             state.audited = pair;
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, ConnectionState> {
-        self.state.lock()
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::calls::replica::{Replica, store_error};
 use crate::store::{AttemptQuery, UsageRows};
@@ -26,7 +26,7 @@ type ByWorker = BTreeMap<WorkerId, BTreeMap<AttemptId, Metrics>>;
 impl LiveMetrics {
     /// Records the measurements that `worker` reported, and drops those of attempts that do not run on it.
     pub fn record(&self, state: &State, worker: WorkerId, reported: &BTreeMap<AttemptId, Metrics>) {
-        let mut workers = self.lock();
+        let mut workers = self.0.lock();
         if !workers.contains_key(&worker) {
             workers.retain(|id, _| state.workers.contains(id));
         }
@@ -119,7 +119,7 @@ impl LiveMetrics {
         with_series: bool,
         now: Timestamp,
     ) -> Vec<AttemptUsage> {
-        let workers = self.lock();
+        let workers = self.0.lock();
         let mut rows = Vec::new();
         for (task, attempt) in attempts {
             let id = AttemptId { task, number: attempt.number };
@@ -135,10 +135,6 @@ impl LiveMetrics {
             }
         }
         rows
-    }
-
-    fn lock(&self) -> MutexGuard<'_, ByWorker> {
-        self.0.lock()
     }
 }
 

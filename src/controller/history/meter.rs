@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tracing::warn;
 
 use crate::blocking::BlockingExecutor;
@@ -43,7 +43,7 @@ impl Meter {
 
     /// Records a worker's GPU utilization, which is assumed constant since its previous report.
     pub fn record(&self, state: &State, worker: WorkerId, gpus: &[GpuUsage], now: Timestamp) {
-        let mut buffer = self.buffer();
+        let mut buffer = self.buffer.lock();
         let before = buffer.last_report.insert(worker, now);
         let Some(from) = before.filter(|at| now.since(*at) <= MAX_REPORT_GAP) else { return };
         for (account, usage) in gpus.iter().flat_map(|gpu| state.measured(worker, gpu, from, now)) {
@@ -56,7 +56,7 @@ impl Meter {
     /// Writes the buffered measurements to `usage.db`, at most once per [`FLUSH_INTERVAL`].
     pub async fn flush_if_due(&self, now: Timestamp) {
         let is_due = {
-            let mut buffer = self.buffer();
+            let mut buffer = self.buffer.lock();
             let is_due = !buffer.sums.is_empty() && now.since(buffer.flushed_at) >= FLUSH_INTERVAL;
             if is_due {
                 buffer.flushed_at = now;
@@ -89,17 +89,13 @@ impl Meter {
     }
 
     fn flush(&self) {
-        let sums = std::mem::take(&mut self.buffer().sums);
+        let sums = std::mem::take(&mut self.buffer.lock().sums);
         if sums.is_empty() {
             return;
         }
         if let Err(error) = store::add_local_usage(&self.file, &sums) {
             warn!(%error, "cannot write usage.db; recent GPU utilization measurements are lost");
         }
-    }
-
-    fn buffer(&self) -> MutexGuard<'_, Buffer> {
-        self.buffer.lock()
     }
 }
 

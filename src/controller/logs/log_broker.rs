@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures::{StreamExt, stream::BoxStream};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use drigs_client::api::{ApiError, ErrorKind, LogChunk};
@@ -44,7 +44,7 @@ impl LogBroker {
     ) -> (PendingStream<'_>, mpsc::Receiver<Result<LogChunk, ApiError>>) {
         let (chunks, receiver) = mpsc::channel(BUFFERED_CHUNKS);
         let stream = self.next.fetch_add(1, Ordering::Relaxed) + 1;
-        self.lock().insert(stream, Reader { worker, chunks });
+        self.waiting.lock().insert(stream, Reader { worker, chunks });
         (PendingStream { stream, broker: self }, receiver)
     }
 
@@ -60,9 +60,9 @@ impl LogBroker {
     ) -> Result<(), ApiError> {
         let gone =
             || ApiError::new(ErrorKind::NotFound, "the reader of this log stream has disconnected");
-        let expected = self.lock().get(&stream).map(|reader| reader.worker);
+        let expected = self.waiting.lock().get(&stream).map(|reader| reader.worker);
         expected.filter(|worker| can_act_for(*worker)).ok_or_else(gone)?;
-        let reader = self.lock().remove(&stream).ok_or_else(gone)?.chunks;
+        let reader = self.waiting.lock().remove(&stream).ok_or_else(gone)?.chunks;
         loop {
             tokio::select! {
                 chunk = chunks.next() => match chunk {
@@ -72,10 +72,6 @@ impl LogBroker {
                 () = reader.closed() => return Err(gone()),
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Reader>> {
-        self.waiting.lock()
     }
 }
 

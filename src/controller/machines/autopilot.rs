@@ -111,12 +111,12 @@ impl Autopilot {
         // A controller from before a restore or recovery is no member, whatever its id.
         let is_outdated = report.cluster_id != cluster_id && report.controller.take().is_some();
         match is_rival {
-            true => self.lineages().saw_rival(&report),
+            true => self.lineages.lock().saw_rival(&report),
             false => self.registry().record(report.clone())?,
         }
         let is_leader = self.replica.term().is_some() && self.replica.read_barrier().await.is_ok();
         // Read before the members: a controller stops being `starting` only after it was added.
-        let starting = self.progress().starting.filter(|it| it.machine == report.machine);
+        let starting = self.progress.lock().starting.filter(|it| it.machine == report.machine);
         let members = raft.status().members;
         let mut orders = MachineOrders {
             cluster_id,
@@ -126,7 +126,7 @@ impl Autopilot {
             fresh_ids: raft.read(|state| fresh_ids(&state.counters)),
             ..MachineOrders::default()
         };
-        let (mut registry, lineages) = (self.registry(), self.lineages());
+        let (mut registry, lineages) = (self.registry(), self.lineages.lock());
         let named = |it: &Machine| Some((it.report.name.clone(), it.report.address.clone()?));
         orders.names = registry.all().filter_map(named).collect();
         let rivals = lineages.rivals().filter_map(|it| it.address.clone());
@@ -167,8 +167,9 @@ impl Autopilot {
     /// Returns the lab's problems, given the controllers that do not answer.
     pub(crate) fn problems(&self, down: &BTreeSet<NodeId>) -> Vec<Problem> {
         let members = self.replica.raft.status().members;
-        let mut problems = self.judge(&self.progress(), &members, down, |facts| facts.problems());
-        problems.extend(self.lineages().problems());
+        let mut problems =
+            self.judge(&self.progress.lock(), &members, down, |facts| facts.problems());
+        problems.extend(self.lineages.lock().problems());
         problems
     }
 
@@ -192,7 +193,7 @@ impl Autopilot {
     /// Returns one or all machines, without their workers.
     pub(super) fn views(&self, only: Option<Uuid>) -> Vec<MachineView> {
         let status = self.replica.raft.status();
-        let (raft::Status { id, members, leader, .. }, progress) = (&status, self.progress());
+        let (raft::Status { id, members, leader, .. }, progress) = (&status, self.progress.lock());
         let view = |facts: &Facts<'_>, machine: &Machine| {
             let (mut report, member) = (machine.report.clone(), machine.member(members));
             // The view says by itself that a machine or its controller does not answer.
@@ -249,21 +250,13 @@ impl Autopilot {
         self.registry.lock()
     }
 
-    fn progress(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock()
-    }
-
-    fn lineages(&self) -> MutexGuard<'_, Lineages> {
-        self.lineages.lock()
-    }
-
     async fn survey(&self) {
         loop {
             sleep(SURVEY_INTERVAL).await;
             if self.replica.term().is_none() {
                 continue;
             }
-            let starting = self.progress().starting.map(|it| it.machine);
+            let starting = self.progress.lock().starting.map(|it| it.machine);
             let is_spare = |it: &&Machine| {
                 it.report.controller.is_none() && Some(it.report.machine) != starting
             };
@@ -274,7 +267,7 @@ impl Autopilot {
                 self.storage.copies(),
                 check_ports(self.replica.raft.connector(), spares)
             );
-            self.progress().survey = Some(Survey { copies, ports });
+            self.progress.lock().survey = Some(Survey { copies, ports });
         }
     }
 
@@ -284,7 +277,7 @@ impl Autopilot {
         loop {
             sleep(RECORD_INTERVAL).await;
             if raft.living_leader().await.is_some() {
-                self.lineages().saw_leader();
+                self.lineages.lock().saw_leader();
             }
             {
                 let (members, mut registry) = (raft.status().members, self.registry());
@@ -298,7 +291,7 @@ impl Autopilot {
             let status = raft.status();
             let mut problems = self.problems(&status.unreachable());
             problems.extend(resource_problems::list(&self.replica, &self.storage));
-            let lineage = self.lineages().own(raft, &self.host).lineage;
+            let lineage = self.lineages.lock().own(raft, &self.host).lineage;
             let mut changes = {
                 let registry = self.registry();
                 raft.read(|it| {
@@ -320,12 +313,12 @@ impl Autopilot {
             sleep(INTERVAL).await;
             // Time without a quorum does not count, so that machines have time to boot after a power cut.
             if self.replica.term().is_none() || self.replica.raft.lacks_quorum() {
-                *self.progress() = Progress::default();
+                *self.progress.lock() = Progress::default();
                 continue;
             }
             let Some(change) = self.plan(self.started.elapsed() >= WARM_UP) else { continue };
             let error = self.make(&change).await.err().map(|error| error.message);
-            let previous = std::mem::replace(&mut self.progress().last_error, error.clone());
+            let previous = std::mem::replace(&mut self.progress.lock().last_error, error.clone());
             match error {
                 None => info!(?change, "changed the controllers"),
                 Some(_) if error == previous => {}
@@ -336,7 +329,7 @@ impl Autopilot {
 
     fn plan(&self, is_warm: bool) -> Option<Change> {
         let (status, now) = (self.replica.raft.status(), Instant::now());
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         if progress.term != status.term {
             *progress = Progress { term: status.term, ..Progress::default() };
         }
@@ -387,7 +380,7 @@ impl Autopilot {
     async fn add_learner(&self, machine: Uuid) -> Result<(), ApiError> {
         let raft = &self.replica.raft;
         let new = Starting { machine, id: raft.unused_id(), since: Instant::now() };
-        let Starting { id, since, .. } = *self.progress().starting.get_or_insert(new);
+        let Starting { id, since, .. } = *self.progress.lock().starting.get_or_insert(new);
         let report = self.registry().get_mut(machine).map(|it| it.report.clone());
         let added = match report.filter(|it| it.controller == Some(id)).and_then(|it| it.address) {
             Some(address) => raft.add_another_learner(id, address).await.map_err(ApiError::from),

@@ -97,7 +97,7 @@ impl Clock {
 
     /// Sets the Raft `voters`, whose wall clocks determine the cluster's time. `own` is this controller's ID.
     pub(super) fn set_voters(&self, own: NodeId, voters: BTreeSet<NodeId>) {
-        let mut readings = self.readings();
+        let mut readings = self.readings.lock();
         (readings.own, readings.voters) = (own, voters);
         self.update(readings);
     }
@@ -106,7 +106,7 @@ impl Clock {
     /// agree with the local clock.
     pub(super) fn record_peer(&self, id: NodeId, reading: Option<Timestamp>) {
         let reading = reading.unwrap_or_else(|| self.wall());
-        let mut readings = self.readings();
+        let mut readings = self.readings.lock();
         readings.offsets.insert(id, self.steady.offset_to(reading));
         self.update(readings);
     }
@@ -121,10 +121,6 @@ impl Clock {
 
     fn set_forward(&self, ahead: u64) {
         self.ahead.fetch_max(ahead, Ordering::AcqRel);
-    }
-
-    fn readings(&self) -> parking_lot::MutexGuard<'_, Readings> {
-        self.readings.lock()
     }
 }
 

@@ -13,7 +13,7 @@ use openraft::{
     OptionalSend,
     storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage},
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::blocking::BlockingExecutor;
@@ -80,12 +80,12 @@ impl LogStorage {
 
     /// Whether the log has never held an entry or a vote.
     pub fn is_empty(&self) -> bool {
-        let cache = self.cache();
+        let cache = self.cache.lock();
         cache.last.is_none() && cache.vote.is_none()
     }
 
     pub fn last(&self) -> Option<LogId> {
-        self.cache().last
+        self.cache.lock().last
     }
 
     /// Whether the open log file is still at its path. If it was deleted or replaced, writes still succeed but are lost on exit.
@@ -95,16 +95,12 @@ impl LogStorage {
 
     /// Passes the statistics of the Raft log's size in bytes to a closure, and returns the closure's result.
     pub fn size<T>(&self, read: impl FnOnce(&LogSize) -> T) -> T {
-        read(&self.cache().size)
+        read(&self.cache.lock().size)
     }
 
     /// Flushes queued writes and closes the log file.
     pub fn close(&self) {
         self.db.close();
-    }
-
-    fn cache(&self) -> MutexGuard<'_, LogCache> {
-        self.cache.lock()
     }
 
     async fn durably(&self, request: impl FnOnce(&LogDb, Done)) -> io::Result<()> {
@@ -191,7 +187,7 @@ impl RaftLogReader<Types> for LogStorage {
             return Ok(Vec::new());
         }
         let (newer, first): (Vec<Entry>, u64) = {
-            let cache = self.cache();
+            let cache = self.cache.lock();
             let from = cache.purged.map_or(from, |purged| from.max(purged.index + 1));
             (cache.range(from, to).cloned().collect(), cache.first_index())
         };
@@ -204,7 +200,7 @@ impl RaftLogReader<Types> for LogStorage {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.cache().vote)
+        Ok(self.cache.lock().vote)
     }
 
     /// Reads log entries for replication, at most a few megabytes at a time, which limits the size of messages to a lagging
@@ -214,10 +210,10 @@ impl RaftLogReader<Types> for LogStorage {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
-        let first = self.cache().first_index();
+        let first = self.cache.lock().first_index();
         if start >= first {
             let mut bytes = 0;
-            let cache = self.cache();
+            let cache = self.cache.lock();
             let within = |entry: &&Entry| {
                 let fits = bytes < READ_BYTES;
                 bytes += size(entry);
@@ -237,7 +233,7 @@ impl RaftLogStorage<Types> for LogStorage {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
-        let cache = self.cache();
+        let cache = self.cache.lock();
         Ok(LogState { last_purged_log_id: cache.purged, last_log_id: cache.last })
     }
 
@@ -248,18 +244,18 @@ impl RaftLogStorage<Types> for LogStorage {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let stored = wire::stored_vote(vote);
         self.durably(|db, done| db.save_vote(stored, done)).await?;
-        self.cache().vote = Some(*vote);
+        self.cache.lock().vote = Some(*vote);
         Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        self.cache().committed = committed;
+        self.cache.lock().committed = committed;
         self.db.hint_committed(committed.map(wire::position));
         Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        Ok(self.cache().committed)
+        Ok(self.cache.lock().committed)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> Result<(), io::Error>
@@ -269,7 +265,7 @@ impl RaftLogStorage<Types> for LogStorage {
     {
         let mut records = Vec::new();
         let truncations = {
-            let mut cache = self.cache();
+            let mut cache = self.cache.lock();
             for entry in entries {
                 let record = wire::record(&entry);
                 cache.size.push(record.index, record.body.len());
@@ -294,12 +290,12 @@ impl RaftLogStorage<Types> for LogStorage {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        self.cache().truncate_after(last);
+        self.cache.lock().truncate_after(last);
         self.durably(|db, done| db.truncate_after(last.map(|last| last.index), done)).await
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
-        self.cache().purge(upto);
+        self.cache.lock().purge(upto);
         self.durably(|db, done| db.purge(wire::position(upto), done)).await
     }
 }

@@ -229,17 +229,13 @@ impl Shared {
 
     /// Returns the state hash after log entry `index`, if that entry is recent.
     pub fn hash_after(&self, index: u64) -> Option<[u8; 32]> {
-        let hashes = self.hashes();
+        let hashes = self.hashes.lock();
         let place = hashes.binary_search_by_key(&index, |(index, _)| *index);
         place.ok().map(|place| hashes[place].1)
     }
 
-    fn hashes(&self) -> MutexGuard<'_, VecDeque<(u64, [u8; 32])>> {
-        self.hashes.lock()
-    }
-
     fn record_hash(&self, index: u64, hash: [u8; 32]) {
-        let mut hashes = self.hashes();
+        let mut hashes = self.hashes.lock();
         if hashes.len() == MAX_HASHES {
             hashes.pop_front();
         }
@@ -257,14 +253,10 @@ impl Shared {
     pub fn plan<T>(&self, plan: impl FnOnce(&State) -> T) -> T {
         let state = self.state();
         let at = *self.in_memory.lock();
-        let entries: Vec<Logged> = self.unplanned().drain(..).collect();
+        let entries: Vec<Logged> = self.unplanned.lock().drain(..).collect();
         let _context = Context::enter(Stage::Plan, at.map_or(0, |at| at.index), entries);
         panic_log::plant(Stage::Plan, &state);
         plan(&state)
-    }
-
-    fn unplanned(&self) -> MutexGuard<'_, VecDeque<Logged>> {
-        self.unplanned.lock()
     }
 
     fn replace(&self, state: State, at: Option<LogId>) {
@@ -444,7 +436,7 @@ impl Applier {
         let outcomes = batch.map_or_else(Vec::new, |batch| state.apply_batch(batch));
         panic_log::plant(Stage::Apply, &state);
         if !outcomes.is_empty() {
-            let mut unplanned = self.shared.unplanned();
+            let mut unplanned = self.shared.unplanned.lock();
             if unplanned.len() == MAX_UNPLANNED {
                 unplanned.pop_front();
             }
@@ -471,7 +463,7 @@ impl Applier {
         // Versions may encode a row differently, so the hash restarts when all members reach a new feature level.
         let before = if restart { [0; 32] } else { self.applied.hash };
         if restart {
-            self.shared.hashes().clear();
+            self.shared.hashes.lock().clear();
         }
         self.applied.hash = next_hash(before, index, &encoded, &rows);
         self.shared.record_hash(index, self.applied.hash);

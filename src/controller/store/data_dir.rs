@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::{
     fs::{FlockOperation, flock},
     io::Errno,
@@ -96,7 +96,7 @@ impl DataDir {
     /// Opens the directory like [`DataDir::open`], but also accepts one in which `drigs cluster recover` was interrupted.
     pub fn open_for_recovery(path: &Path, node_id: u64) -> Result<Self, Error> {
         let dir = DataDir::open_to_read(path, node_id)?;
-        let identity = dir.identity().clone();
+        let identity = dir.identity.lock().clone();
         if let Some(why) = identity.dismissed {
             return Err(Error::Dismissed { path: path.to_owned(), why });
         }
@@ -225,12 +225,12 @@ impl DataDir {
 
     /// Returns the ID of the cluster that this controller has joined, if any.
     pub fn cluster_id(&self) -> Option<String> {
-        self.identity().cluster_id.clone()
+        self.identity.lock().cluster_id.clone()
     }
 
     /// Records on disk that this directory belongs to cluster `cluster_id`. Fails if it already belongs to a different cluster.
     pub fn join(&self, cluster_id: &str) -> Result<(), Error> {
-        let mut identity = self.identity();
+        let mut identity = self.identity.lock();
         if let Some(found) = &identity.cluster_id {
             return match found == cluster_id {
                 true => Ok(()),
@@ -249,7 +249,7 @@ impl DataDir {
 
     /// Returns the cluster ID and term chosen by an unfinished `drigs cluster recover`, if any.
     pub fn recovering(&self) -> Option<Recovery> {
-        self.identity().recovering.clone()
+        self.identity.lock().recovering.clone()
     }
 
     /// Records that `drigs cluster recover` has started. No controller can start from the directory until it finishes.
@@ -267,7 +267,7 @@ impl DataDir {
     }
 
     fn rewrite(&self, change: impl FnOnce(&mut Identity)) -> Result<(), Error> {
-        let mut identity = self.identity();
+        let mut identity = self.identity.lock();
         let mut changed = identity.clone();
         change(&mut changed);
         write_identity(&self.path, &changed)?;
@@ -289,10 +289,6 @@ impl DataDir {
         let path = self.path.join(CLEAN);
         File::create(&path).map_err(Error::io("write", &path))?;
         sync_dir(&self.path)
-    }
-
-    fn identity(&self) -> MutexGuard<'_, Identity> {
-        self.identity.lock()
     }
 }
 

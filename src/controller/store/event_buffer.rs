@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use drigs_core::model::{ClusterEvent, EventKind, Note, Timestamp};
@@ -67,7 +67,7 @@ impl EventBuffer {
     /// Appends the events that log entry `index` produced. If the entry starts a new Raft term, a leader-change event is added
     /// first.
     pub fn add(&self, index: u64, term: u64, now: Timestamp, events: Vec<ClusterEvent>) {
-        let mut rings = self.rings();
+        let mut rings = self.rings.lock();
         let new_leader = (term > rings.term).then_some(ClusterEvent {
             at: now,
             user: None,
@@ -90,14 +90,14 @@ impl EventBuffer {
     /// Empties the buffer and restarts it at log entry `index`, after a Raft snapshot is installed. This replica never applied
     /// the entries that the snapshot replaces, so it lacks their events.
     pub fn skip(&self, index: u64, term: u64, now: Timestamp) {
-        let mut rings = self.rings();
+        let mut rings = self.rings.lock();
         let leaders = std::mem::take(&mut rings.leaders);
         let from = end_of_entry(index);
         *rings = Rings { from, since: now, end: from, term, leaders, ..Rings::default() };
     }
 
     pub fn note_leader(&self, term: u64, leader: u64) {
-        let leaders = &mut self.rings().leaders;
+        let leaders = &mut self.rings.lock().leaders;
         leaders.insert(term, leader);
         if leaders.len() > MAX_LEADERS {
             leaders.pop_first();
@@ -112,7 +112,7 @@ impl EventBuffer {
         limit: usize,
         is_wanted: impl Fn(&ClusterEvent) -> bool,
     ) -> EventBatch {
-        let rings = self.rings();
+        let rings = self.rings.lock();
         let end = rings.end.max(after.unwrap_or_default());
         let from = |ring: &VecDeque<(EventCursor, ClusterEvent)>| {
             after.map_or(0, |after| ring.partition_point(|(cursor, _)| *cursor <= after))
@@ -154,15 +154,11 @@ impl EventBuffer {
 
     /// Returns the cursor after which the buffer holds every event.
     pub fn complete_after(&self) -> EventCursor {
-        self.rings().from
+        self.rings.lock().from
     }
 
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.latest.subscribe()
-    }
-
-    fn rings(&self) -> MutexGuard<'_, Rings> {
-        self.rings.lock()
     }
 }
 

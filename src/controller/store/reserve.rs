@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rusqlite::ffi;
 use rustix::fs::{FallocateFlags, fallocate, fstat, fstatvfs};
 use tracing::warn;
@@ -43,7 +43,7 @@ pub fn hold(dir: &Path, executor: &BlockingExecutor) -> io::Result<PeriodicTask>
         Arc::new(Reserve { file: tempfile::tempfile_in(dir)?, is_in_use: AtomicBool::new(false) });
     match reserve.refill() {
         Err(error) if error.kind() != io::ErrorKind::StorageFull => return Err(error),
-        Ok(()) | Err(_) => reserves().push(Arc::downgrade(&reserve)),
+        Ok(()) | Err(_) => RESERVES.lock().push(Arc::downgrade(&reserve)),
     }
     // A refill that fails is repeated.
     executor.repeat("reserve", REFILL_INTERVAL, move || drop(reserve.refill()))
@@ -87,7 +87,7 @@ unsafe extern "C" fn write(fd: c_int, bytes: *const c_void, count: usize, offset
 /// Releases a part of the reserve on the file system of `file`. Returns `false` if none is left.
 fn release(file: std::os::fd::BorrowedFd<'_>) -> io::Result<bool> {
     let device = fstat(file)?.st_dev;
-    for reserve in reserves().iter().filter_map(Weak::upgrade) {
+    for reserve in RESERVES.lock().iter().filter_map(Weak::upgrade) {
         let size = reserve.file.metadata()?.len();
         if size > 0 && fstat(&reserve.file)?.st_dev == device {
             if !reserve.is_in_use.swap(true, Ordering::Relaxed) {
@@ -103,7 +103,7 @@ fn release(file: std::os::fd::BorrowedFd<'_>) -> io::Result<bool> {
 impl Reserve {
     /// Grows the reserve, but not beyond the space that then stays free.
     fn refill(&self) -> io::Result<()> {
-        let _lock = reserves();
+        let _lock = RESERVES.lock();
         let (disk, size) = (fstatvfs(&self.file)?, self.file.metadata()?.len());
         let wanted = MAX_BYTES.min(disk.f_blocks * disk.f_frsize / DISK_DIVISOR);
         let wanted = wanted.min((disk.f_bavail * disk.f_frsize + size) / 2);
@@ -113,8 +113,4 @@ impl Reserve {
         }
         Ok(())
     }
-}
-
-fn reserves() -> MutexGuard<'static, Vec<Weak<Reserve>>> {
-    RESERVES.lock()
 }

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::blocking::PeriodicTask;
 use crate::store::{
@@ -94,7 +94,7 @@ impl StateWriter {
 
     /// Adds the changes of the next log entry to the pending ones, which are written within [`INTERVAL`].
     pub fn collect(&self, next: Pending) {
-        let mut pending = lock(&self.shared.pending);
+        let mut pending = self.shared.pending.lock();
         *pending = Some(match pending.take() {
             Some(Pending { mut rows, .. }) => {
                 rows.extend(next.rows);
@@ -106,7 +106,7 @@ impl StateWriter {
 
     /// Writes the pending changes now if they are large. Fails if an earlier write has failed.
     pub fn flush_if_due(&self) -> Result<(), Error> {
-        let bytes = lock(&self.shared.pending).as_ref().map_or(0, |pending| pending.rows.bytes());
+        let bytes = self.shared.pending.lock().as_ref().map_or(0, |pending| pending.rows.bytes());
         let has_failed = self.shared.has_failed.load(Ordering::Relaxed);
         if has_failed || bytes > MAX_PENDING_BYTES { self.flush() } else { Ok(()) }
     }
@@ -133,7 +133,7 @@ impl StateWriter {
     pub fn install(&mut self, file: &Path, cluster_id: Option<&str>) -> Result<Loaded, Error> {
         self.flush()?;
         self.keys = KeyReader::default();
-        let mut db = lock(&self.shared.db);
+        let mut db = self.shared.db.lock();
         let loaded = db.as_mut().ok_or_else(|| self.shared.closed())?.install(file, cluster_id)?;
         self.shared.record_written(&loaded.applied, &loaded.state.counters);
         Ok(loaded)
@@ -143,7 +143,7 @@ impl StateWriter {
     pub fn close(&mut self) -> Result<(), Error> {
         self.flush()?;
         self.keys = KeyReader::default();
-        let db = lock(&self.shared.db).take();
+        let db = self.shared.db.lock().take();
         db.ok_or_else(|| self.shared.closed())?.close()
     }
 }
@@ -162,8 +162,8 @@ impl Flusher {
 
 impl Shared {
     fn flush(&self) -> Result<(), Error> {
-        let mut guard = lock(&self.db);
-        let Some(Pending { rows, counters, applied }) = lock(&self.pending).take() else {
+        let mut guard = self.db.lock();
+        let Some(Pending { rows, counters, applied }) = self.pending.lock().take() else {
             return Ok(());
         };
         let db = guard.as_mut().ok_or_else(|| self.closed())?;
@@ -188,10 +188,6 @@ impl Shared {
     fn closed(&self) -> Error {
         Error::Closed { path: self.path.clone() }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }
 
 impl fmt::Debug for StateWriter {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use futures::StreamExt;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, mpsc, watch},
     time::Instant,
@@ -96,13 +96,13 @@ impl Sessions {
     }
 
     pub fn live(&self, worker: WorkerId) -> Option<ConnectedWorker> {
-        self.connections().get(&worker).cloned()
+        self.live.lock().get(&worker).cloned()
     }
 
     /// Describes what the first attempts of a job or a task are doing, other than running their command.
     pub(crate) fn activities(&self, job: JobId, index: Option<u32>) -> Vec<String> {
         let mut found = Vec::new();
-        for (worker, live) in self.connections().iter() {
+        for (worker, live) in self.live.lock().iter() {
             let own = live.activities.iter().filter(|(id, _)| id.task.job == job);
             found.extend(own.map(|(id, text)| (*id, *worker, text.clone())));
         }
@@ -124,13 +124,13 @@ impl Sessions {
     }
 
     pub(crate) fn slow_datasets(&self) -> Vec<(WorkerId, Vec<String>)> {
-        let all = self.connections();
+        let all = self.live.lock();
         let slow = all.iter().filter(|(_, live)| !live.slow_datasets.is_empty());
         slow.map(|(id, live)| (*id, live.slow_datasets.clone())).collect()
     }
 
     pub(crate) fn hand_over(&self, worker: WorkerId, handover: Handover) {
-        if let Some(live) = self.connections().get_mut(&worker) {
+        if let Some(live) = self.live.lock().get_mut(&worker) {
             let _ = live.outbound.try_send(ControllerMessage::HandOver(handover.attempt));
             live.handover = Some((handover, Instant::now()));
         }
@@ -144,22 +144,18 @@ impl Sessions {
                 .iter()
                 .any(|it| matches!(it, Command::EndPart { attempt, .. } if *attempt == id))
         };
-        let (handover, at) = self.connections().get_mut(&worker)?.handover.take_if(is_ended)?;
+        let (handover, at) = self.live.lock().get_mut(&worker)?.handover.take_if(is_ended)?;
         (at.elapsed() < HANDOVER_TIMEOUT)
             .then(|| handover.placements.into_iter().map(Command::PlaceTask).collect())
     }
 
     pub fn connected(&self) -> Vec<WorkerId> {
-        self.connections().keys().copied().collect()
+        self.live.lock().keys().copied().collect()
     }
 
     /// Queues `message` for `worker`. Returns false if the worker is disconnected or its queue is full.
     pub fn send(&self, worker: WorkerId, message: ControllerMessage) -> bool {
         self.live(worker).is_some_and(|live| live.outbound.try_send(message).is_ok())
-    }
-
-    fn connections(&self) -> MutexGuard<'_, BTreeMap<WorkerId, ConnectedWorker>> {
-        self.live.lock()
     }
 
     /// Runs one worker session. The error is the rejection or redirect to send to the worker.
@@ -219,7 +215,7 @@ impl Sessions {
         if live.clock_ahead.unsigned_abs() > CLOCK_TOLERANCE_MS {
             warn!(%worker, ahead_ms = live.clock_ahead, "large clock skew on a worker; only its log timestamps are affected");
         }
-        self.connections().insert(worker, live);
+        self.live.lock().insert(worker, live);
         // Renew the lease now. Otherwise, until its first report, the worker could still count as expired, or as disconnected
         // because an earlier connection has just closed.
         term.renew(worker);
@@ -228,7 +224,7 @@ impl Sessions {
             let span = info_span!("session", %worker, name = %hello.registration.name, peer);
             session.run(inbound).instrument(span).await;
         }
-        let mut connections = self.connections();
+        let mut connections = self.live.lock();
         if connections.get(&worker).is_some_and(|live| {
             live.incarnation == hello.incarnation && live.outbound.same_channel(&outbound)
         }) {
@@ -623,7 +619,7 @@ impl Session {
     }
 
     fn touch(&self, report: &Report) {
-        if let Some(live) = self.hub.connections().get_mut(&self.worker)
+        if let Some(live) = self.hub.live.lock().get_mut(&self.worker)
             && live.incarnation == self.incarnation
         {
             live.last_report = Instant::now();

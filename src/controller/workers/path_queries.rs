@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     sync::watch,
     time::{Instant, timeout_at},
@@ -107,7 +107,7 @@ impl PathQueries {
 
     /// Records a worker's answer, unless the worker was not asked or has answered before.
     pub fn record(&self, worker: WorkerId, report: PathReport) {
-        let recent = self.lock();
+        let recent = self.0.lock();
         let Some(query) = recent.queries.get(&report.id) else { return };
         query.answers.send_if_modified(|answers| {
             let is_awaited = answers.awaited.remove(&worker);
@@ -128,7 +128,7 @@ impl PathQueries {
         workers: &(dyn Fn() -> Vec<WorkerId> + Sync),
         send: SendFn<'_>,
     ) -> BTreeMap<WorkerId, MissingPaths> {
-        let found = self.lock().find(user, &paths);
+        let found = self.0.lock().find(user, &paths);
         let (sent_at, mut answers) =
             found.unwrap_or_else(|| self.start(user, paths, workers(), send));
         let complete = async { answers.wait_for(|it| it.awaited.is_empty()).await.is_ok() };
@@ -145,7 +145,7 @@ impl PathQueries {
         send: SendFn<'_>,
     ) -> (Instant, watch::Receiver<Answers>) {
         // The lock keeps an answer from arriving before its query is stored.
-        let mut recent = self.lock();
+        let mut recent = self.0.lock();
         if let Some(concurrent) = recent.find(user, &paths) {
             return concurrent;
         }
@@ -160,10 +160,6 @@ impl PathQueries {
             recent.queries.pop_first();
         }
         (sent_at, receiver)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Recent> {
-        self.0.lock()
     }
 }
 

@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing::error;
 
@@ -72,7 +72,7 @@ impl Renewer {
     /// Makes this controller stop renewing the given worker leases, and returns once that decision is saved to disk.
     pub async fn fence_locally(&self, leases: Vec<RunLease>) -> Result<FenceReply, ApiError> {
         let fence =
-            |it: &RunLease| self.0.renewals().fence(it.worker, it.version, self.0.clock.now());
+            |it: &RunLease| self.0.renewals.lock().fence(it.worker, it.version, self.0.clock.now());
         let ages = leases.iter().map(fence).collect();
         if !leases.is_empty() {
             let inner = self.0.clone();
@@ -107,7 +107,7 @@ impl RunLeaseHandler for Renewer {
             return Err(ApiError::new(ErrorKind::Denied, message));
         }
         self.check_recipient(&to)?;
-        match self.0.renewals().renew(lease.worker, lease.version, self.0.clock.now()) {
+        match self.0.renewals.lock().renew(lease.worker, lease.version, self.0.clock.now()) {
             true => Ok(()),
             false => Err(ApiError::new(
                 ErrorKind::Conflict,
@@ -131,14 +131,10 @@ impl RunLeaseHandler for Renewer {
 }
 
 impl Inner {
-    fn renewals(&self) -> MutexGuard<'_, Renewals> {
-        self.renewals.lock()
-    }
-
     /// Atomically rewrites `fences.json`, the list of leases that this controller refuses to renew, if the list has changed.
     fn save(&self) -> io::Result<()> {
         let mut saved = self.saved.lock();
-        let fences = self.renewals().fences().clone();
+        let fences = self.renewals.lock().fences().clone();
         if fences == *saved {
             return Ok(());
         }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use drigs_core::model::WorkerId;
@@ -31,12 +31,12 @@ impl Wakeups {
     /// Returns a channel that is notified when the record or the assignments of `worker` may have changed, or when the number of
     /// tokens has changed, as it does when the worker's token is revoked.
     pub fn subscribe(&self, worker: WorkerId) -> watch::Receiver<()> {
-        self.lock().workers.entry(worker).or_insert_with(|| watch::Sender::new(())).subscribe()
+        self.0.lock().workers.entry(worker).or_insert_with(|| watch::Sender::new(())).subscribe()
     }
 
     /// Wakes the sessions that the changes since the last call concern.
     pub fn wake(&self, state: &State) {
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         let touched = state.touched_since(&all.bookmark);
         let concerned: BTreeSet<WorkerId> = match touched {
             Some(touched) if all.tokens == state.tokens.len() => {
@@ -50,10 +50,6 @@ impl Wakeups {
                 all.workers.remove(&id);
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Subscriptions> {
-        self.0.lock()
     }
 }
 

@@ -11,7 +11,7 @@ use std::{
     sync::Arc,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::{Group, Kind, ParentCgroup, bpf, group};
 use drigs_core::model::{AttemptId, Bytes, MilliCpus};
@@ -57,7 +57,7 @@ impl DeviceFilter {
 
     /// Creates the attempt's cgroup, and denies it all GPUs except those with the `allowed` minor numbers.
     pub fn install(&self, attempt: AttemptId, allowed: &[u8]) -> io::Result<()> {
-        self.installed().insert(attempt);
+        self.installed.lock().insert(attempt);
         let group = self.group(&attempt.to_string());
         let denied: Vec<u8> = (0..=MAX_GPU_MINOR).filter(|it| !allowed.contains(it)).collect();
         deny(&group, NVIDIA_MAJOR, &denied).inspect_err(|_| self.forget(attempt))
@@ -65,20 +65,16 @@ impl DeviceFilter {
 
     /// Returns the cgroup that restricts the attempt to its own GPUs, or `None` if no such restriction was installed.
     pub fn group_of(&self, attempt: AttemptId) -> Option<Group> {
-        self.installed().contains(&attempt).then(|| self.group(&attempt.to_string()))
+        self.installed.lock().contains(&attempt).then(|| self.group(&attempt.to_string()))
     }
 
     pub fn forget(&self, attempt: AttemptId) {
-        self.installed().remove(&attempt);
+        self.installed.lock().remove(&attempt);
     }
 
     fn group(&self, name: &str) -> Group {
         let group = self.parent.clone().bare().group(name, MilliCpus(0), Bytes(0));
         Group { has_device_filter: true, ..group }
-    }
-
-    fn installed(&self) -> MutexGuard<'_, BTreeSet<AttemptId>> {
-        self.installed.lock()
     }
 }
 

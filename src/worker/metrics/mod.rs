@@ -6,7 +6,7 @@ mod recording;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::task::spawn_blocking;
 use tokio_util::task::AbortOnDropHandle;
@@ -196,17 +196,13 @@ impl Entries {
     /// Copies data about each running attempt out of the locked metrics table, so that the caller can do blocking work without the
     /// lock. `select` picks the data from an entry, or returns `None` to skip the attempt.
     fn running<T>(&self, select: impl Fn(&Entry) -> Option<T>) -> Vec<(AttemptId, T)> {
-        let entries = self.lock();
+        let entries = self.0.lock();
         let running = entries.iter().filter(|(_, entry)| entry.is_running);
         running.filter_map(|(attempt, entry)| Some((*attempt, select(entry)?))).collect()
     }
 
     fn update(&self, attempt: AttemptId, change: impl FnOnce(&mut Entry)) {
-        self.lock().entry(attempt).and_modify(change);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<AttemptId, Entry>> {
-        self.0.lock()
+        self.0.lock().entry(attempt).and_modify(change);
     }
 }
 

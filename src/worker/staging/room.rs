@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use drigs_core::model::AttemptId;
 
@@ -30,17 +30,13 @@ impl RoomWaits {
     /// Lists the attempt until the returned value is dropped.
     pub fn begin(&self, attempt: AttemptId, reason: &str) -> Arc<str> {
         let reason = Arc::from(reason);
-        self.reasons().insert(attempt, Arc::downgrade(&reason));
+        self.reasons.lock().insert(attempt, Arc::downgrade(&reason));
         reason
     }
 
     pub fn current(&self) -> Vec<(AttemptId, Arc<str>)> {
-        let mut reasons = self.reasons();
+        let mut reasons = self.reasons.lock();
         reasons.retain(|_, it| it.strong_count() > 0);
         reasons.iter().filter_map(|(attempt, it)| Some((*attempt, it.upgrade()?))).collect()
-    }
-
-    fn reasons(&self) -> MutexGuard<'_, BTreeMap<AttemptId, Weak<str>>> {
-        self.reasons.lock()
     }
 }

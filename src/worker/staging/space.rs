@@ -5,7 +5,7 @@ use std::{
     path::Path,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::fs::{Dev, fstat, fstatvfs, stat};
 
 use super::fills::Fill;
@@ -45,14 +45,14 @@ impl Shortfall {
     /// Records that `path` is in the data directory.
     pub fn set_own_disk(&self, path: &Path) -> io::Result<()> {
         let disk = stat(path)?.st_dev;
-        self.lock().own_disk = Some(disk);
+        self.0.lock().own_disk = Some(disk);
         Ok(())
     }
 
     /// Records that the download now writes to `dir`, or to an unknown file system.
     pub fn set_destination(&self, dir: Option<&Dir>) {
         let disk = dir.and_then(|dir| fstat(dir).ok()).map(|it| it.st_dev);
-        let mut progress = self.lock();
+        let mut progress = self.0.lock();
         progress.is_elsewhere = disk != progress.own_disk;
     }
 
@@ -63,7 +63,7 @@ impl Shortfall {
         let disk = fstatvfs(dir).ok().filter(|disk| disk.f_blocks > 0);
         let free = disk.map(|disk| Bytes(disk.f_bavail * disk.f_frsize));
         let Some(free) = free.filter(|free| *free < size) else { return Ok(()) };
-        self.lock().missing = size - free;
+        self.0.lock().missing = size - free;
         Err(blob::Error::Io {
             context: format!("the download needs {size}, and the worker's disk has {free} free"),
             source: io::ErrorKind::StorageFull.into(),
@@ -73,11 +73,7 @@ impl Shortfall {
     /// Returns how much was missing, or zero if that is unknown. Returns `None` if the download was writing to another file system
     /// than that of the data directory.
     pub fn bytes(&self) -> Option<Bytes> {
-        let progress = self.lock();
+        let progress = self.0.lock();
         (!progress.is_elsewhere).then_some(progress.missing)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Progress> {
-        self.0.lock()
     }
 }

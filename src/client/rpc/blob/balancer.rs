@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::UdpSocket, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::{net::lookup_host, time::Instant};
 
@@ -56,7 +56,7 @@ impl Balancer {
         let (address, _pending) = self.choose(wanted.is_some())?;
         let started = Instant::now();
         let response = self.links.call(&address, body.clone(), wanted).await.ok();
-        self.lock().entry(address).and_modify(|it| {
+        self.controllers.lock().entry(address).and_modify(|it| {
             let elapsed = started.elapsed();
             it.latency = Some(it.latency.map_or(elapsed, |mean| (3 * mean + elapsed) / 4));
             it.location = it.location.filter(|_| response.is_some());
@@ -67,7 +67,7 @@ impl Balancer {
     fn choose(&self, is_read: bool) -> Option<(String, Arc<()>)> {
         // A controller on this machine would send each write over this machine's link once for every other controller.
         let preferred = if is_read { Location::ThisMachine } else { Location::OtherMachine };
-        let all = self.lock();
+        let all = self.controllers.lock();
         let location =
             all.values().filter_map(|it| it.location).min_by_key(|it| *it != preferred)?;
         let usable = all.iter().filter(|(_, it)| it.location == Some(location));
@@ -85,7 +85,7 @@ impl Balancer {
         else {
             return;
         };
-        let (members, mut all) = (self.links.dialer.members(), self.lock());
+        let (members, mut all) = (self.links.dialer.members(), self.controllers.lock());
         all.retain(|address, _| members.contains(address));
         for address in members {
             let probed_at = &mut all.entry(address.clone()).or_default().probed_at;
@@ -119,9 +119,5 @@ impl Balancer {
                 Location::OtherMachine
             }
         })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Controller>> {
-        self.controllers.lock()
     }
 }

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status, client::Grpc, codegen::http::uri::PathAndQuery};
 
@@ -66,7 +66,7 @@ impl Links {
         };
         let body = result.map_err(|status| {
             if is_broken(&status) {
-                self.lock().insert(address.to_owned(), None);
+                self.open.lock().insert(address.to_owned(), None);
             }
             match status.code() {
                 Code::Unimplemented => unsupported(),
@@ -84,11 +84,11 @@ impl Links {
 
     /// Whether the most recent connection to the controller at `address` has failed.
     pub fn has_failed(&self, address: &str) -> bool {
-        self.lock().get(address).is_some_and(Option::is_none)
+        self.open.lock().get(address).is_some_and(Option::is_none)
     }
 
     fn link(&self, address: &str) -> Result<Arc<Link>, ApiError> {
-        let mut open = self.lock();
+        let mut open = self.open.lock();
         if let Some(Some(link)) = open.get(address) {
             return Ok(link.clone());
         }
@@ -127,10 +127,6 @@ impl Links {
         let Ok(channel) = self.dialer.channel(address) else { return false };
         let result = timeout(PROBE_TIMEOUT, self.send(channel, Bytes::new())).await;
         result.is_ok_and(|result| !result.is_err_and(|status| is_broken(&status)))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Option<Arc<Link>>>> {
-        self.open.lock()
     }
 }
 

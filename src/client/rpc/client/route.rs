@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, fmt, net::SocketAddr, sync::Arc, time::Duration};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::api::{ApiError, ErrorKind, services::without_port};
@@ -56,15 +56,11 @@ impl Connection {
     }
 
     pub(super) fn mark_response(&self) {
-        *self.last() = Some(Instant::now());
+        *self.last_response.lock() = Some(Instant::now());
     }
 
     pub(super) fn responded_within(&self, period: Duration) -> bool {
-        self.last().is_some_and(|last_response| last_response.elapsed() < period)
-    }
-
-    fn last(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.last_response.lock()
+        self.last_response.lock().is_some_and(|last_response| last_response.elapsed() < period)
     }
 }
 
@@ -104,16 +100,16 @@ impl Route {
         &self,
         skipped: impl FnMut(FailedTry),
     ) -> Result<Connection, TryError> {
-        if let Some(connection) = &*self.lock() {
+        if let Some(connection) = &*self.current.lock() {
             return Ok(connection.clone());
         }
         let mut search = self.search.lock().await;
-        if let Some(connection) = &*self.lock() {
+        if let Some(connection) = &*self.current.lock() {
             return Ok(connection.clone());
         }
         let members = self.members.lock().clone();
         let connection = search.next(&members, skipped).await?;
-        *self.lock() = Some(connection.clone());
+        *self.current.lock() = Some(connection.clone());
         Ok(connection)
     }
 
@@ -139,14 +135,10 @@ impl Route {
     /// Stops using `connection`, so that the next call picks another controller. Does nothing if another call has already replaced
     /// it.
     pub(super) fn abandon(&self, connection: &Connection) {
-        let mut current = self.lock();
+        let mut current = self.current.lock();
         if current.as_ref().is_some_and(|known| known.number == connection.number) {
             *current = None;
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Connection>> {
-        self.current.lock()
     }
 }
 
@@ -237,7 +229,7 @@ fn label(name: &str, address: SocketAddr) -> String {
 
 impl fmt::Debug for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let current = self.lock().as_ref().map(|connection| connection.address.clone());
+        let current = self.current.lock().as_ref().map(|connection| connection.address.clone());
         f.debug_struct("Route").field("present", &current).finish_non_exhaustive()
     }
 }

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::raft::NodeId;
 
@@ -20,20 +20,16 @@ struct Upto {
 
 impl Acknowledged {
     pub fn index(&self, member: NodeId, term: u64) -> u64 {
-        let known = self.lock().get(&member).copied();
+        let known = self.0.lock().get(&member).copied();
         known.filter(|upto| upto.term == term).map_or(0, |upto| upto.index)
     }
 
     pub fn record(&self, member: NodeId, term: u64, index: u64) {
-        let mut known = self.lock();
+        let mut known = self.0.lock();
         let upto = known.entry(member).or_insert(Upto { term, index });
         if (upto.term, upto.index) < (term, index) {
             *upto = Upto { term, index };
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Upto>> {
-        self.0.lock()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::raft::NodeId;
 
@@ -11,18 +11,14 @@ pub struct Failures(Arc<Mutex<BTreeMap<NodeId, String>>>);
 
 impl Failures {
     pub fn get(&self, member: NodeId) -> Option<String> {
-        self.lock().get(&member).cloned()
+        self.0.lock().get(&member).cloned()
     }
 
     pub fn record(&self, member: NodeId, reason: String) {
-        self.lock().insert(member, reason);
+        self.0.lock().insert(member, reason);
     }
 
     pub fn clear(&self, member: NodeId) {
-        self.lock().remove(&member);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
-        self.0.lock()
+        self.0.lock().remove(&member);
     }
 }

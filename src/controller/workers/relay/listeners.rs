@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures::{StreamExt as _, stream::BoxStream};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use uuid::Uuid;
@@ -55,7 +55,7 @@ impl Listeners {
     /// Registers a connection of `worker`, and returns the offers (requests to open a stream) to send on it.
     pub fn subscribe(&self, worker: Uuid) -> BoxStream<'static, Offer> {
         let (sender, receiver) = mpsc::channel(QUEUED_OFFERS);
-        let mut registry = self.lock();
+        let mut registry = self.0.lock();
         let connections = registry.workers.entry(worker).or_default();
         if connections.len() == MAX_CONNECTIONS_PER_WORKER {
             connections.pop_front();
@@ -76,7 +76,7 @@ impl Listeners {
     ) -> Option<Accepted> {
         let (sender, answer) = oneshot::channel();
         let (connection, pending) = {
-            let mut registry = self.lock();
+            let mut registry = self.0.lock();
             let connection = registry.workers.get(&worker)?.back()?.clone();
             let id = registry.next_id();
             registry.pending.insert(id, (worker, sender));
@@ -100,7 +100,7 @@ impl Listeners {
         id: u64,
         answer: Result<Duplex, ApiError>,
     ) -> Result<(), ApiError> {
-        let mut registry = self.lock();
+        let mut registry = self.0.lock();
         if let Some((worker, _)) = registry.pending.get(&id) {
             caller.require_acts_for(*worker)?;
         }
@@ -114,10 +114,6 @@ impl Listeners {
         };
         let (_, client) = registry.pending.remove(&id).ok_or_else(not_awaited)?;
         client.send(answer.map(|stream| (stream, caller))).map_err(|_| not_awaited())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Registry> {
-        self.0.lock()
     }
 }
 
