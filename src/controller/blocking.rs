@@ -38,6 +38,8 @@ pub trait Actor<R>: Send + 'static {
 }
 
 /// Request queue of an [`Actor`]. Clones share the queue, and the actor stops when the last clone is dropped.
+#[derive(derive_more::Debug)]
+#[debug("Mailbox {{ .. }}")]
 pub struct Mailbox<R> {
     inner: Arc<Inner<R>>,
 }
@@ -282,12 +284,6 @@ impl fmt::Debug for BlockingExecutor {
             BlockingExecutor::Threads => "Threads",
             BlockingExecutor::Turns(_) => "Turns",
         })
-    }
-}
-
-impl<R> fmt::Debug for Mailbox<R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Mailbox").finish_non_exhaustive()
     }
 }
 

@@ -28,7 +28,8 @@ use drigs_client::rpc::{
 use drigs_client::telemetry::sanitize::sanitize;
 use drigs_core::model::text;
 
-#[derive(Args, Clone)]
+#[derive(Args, Clone, derive_more::Debug)]
+#[debug("LoginArgs {{ .. }}")]
 pub struct LoginArgs {
     /// Join string from `drigs user create` or `drigs token create`. Omit it to read it from standard input, which keeps it out of the shell's history
     #[arg(env = "DRIGS_LOGIN", hide_env_values = true, value_name = "STRING")]
@@ -143,10 +144,4 @@ fn report(controllers: &[String], urls: &[String], config: &Path) {
         }
     }
     let _ = writeln!(io::stderr(), "{}", sanitize(&lines.join("\n")));
-}
-
-impl fmt::Debug for LoginArgs {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LoginArgs").finish_non_exhaustive()
-    }
 }

@@ -2,7 +2,7 @@
 //!
 //! A *candidate* is a machine that may run a controller. It holds the cluster's [`Management`] file.
 
-use std::{collections::BTreeMap, fmt};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -11,7 +11,8 @@ use crate::api::SecretValue;
 use drigs_core::model::{Bytes, Contender, Lineage, Millis, Problem, Timestamp, TokenHash};
 
 /// The credentials and settings that all candidates share. A controller manages machines if its data directory has this file.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize, derive_more::Debug)]
+#[debug("Management {{ .. }}")]
 pub struct Management {
     pub secret: String,
     /// The certificate and the key of the cluster's CA, in PEM format.
@@ -254,11 +255,5 @@ impl MachineRole {
             MachineRole::Spare => "spare",
             MachineRole::Worker => "worker",
         }
-    }
-}
-
-impl fmt::Debug for Management {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Management").finish_non_exhaustive()
     }
 }

@@ -1,7 +1,5 @@
 //! The types of the calls that manage secrets. No response contains a secret's value.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize as _;
 
@@ -18,7 +16,8 @@ pub struct SecretOwner {
 }
 
 /// The plain text of a secret. It is hidden in debug output, and overwritten when dropped.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("SecretValue(…)")]
 pub struct SecretValue(pub Vec<u8>);
 
 /// The metadata of a secret.
@@ -62,12 +61,6 @@ impl SecretValue {
 impl Drop for SecretValue {
     fn drop(&mut self) {
         self.0.zeroize();
-    }
-}
-
-impl fmt::Debug for SecretValue {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SecretValue(…)")
     }
 }
 

@@ -3,7 +3,6 @@
 
 use std::{
     collections::VecDeque,
-    fmt,
     future::poll_fn,
     io,
     pin::Pin,
@@ -46,6 +45,8 @@ pub struct StreamRequest {
 ///
 /// `shutdown` closes only the sending direction, and the data is still delivered if the end is then dropped. Dropping an end without
 /// `shutdown` aborts the stream: the peer reads an error, so it never mistakes truncated data for complete data.
+#[derive(derive_more::Debug)]
+#[debug("Duplex {{ error: {:?}, .. }}", self.error())]
 pub struct Duplex(Arc<End>);
 
 /// Watches one end of a stream and can abort the stream, but does not keep it open.
@@ -377,12 +378,6 @@ impl AsyncWrite for Duplex {
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.finish();
         Poll::Ready(Ok(()))
-    }
-}
-
-impl fmt::Debug for Duplex {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Duplex").field("error", &self.error()).finish_non_exhaustive()
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeSet,
-    fmt,
     ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
@@ -31,7 +30,8 @@ const MAX_LINKS: usize = 8;
 
 pub type Store = Arc<dyn ChunkStore>;
 
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Tree({summary:?})")]
 pub struct Tree {
     store: Store,
     root: Arc<Root>,
@@ -281,12 +281,6 @@ impl Tree {
             }
         });
         pieces.try_buffered(PREFETCH_CHUNKS).boxed()
-    }
-}
-
-impl fmt::Debug for Tree {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Tree").field(&self.summary).finish()
     }
 }
 

@@ -30,7 +30,8 @@ pub struct ClientConfig {
 }
 
 /// A client of the cluster. Clones share one connection, and hundreds of tasks may use it concurrently.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Client {{ route: {:?}, .. }}", self.sender.route)]
 pub struct Client {
     sender: Arc<Sender>,
     dialer: Dialer,
@@ -158,12 +159,6 @@ async fn wait(
             return Ok(reply);
         }
         tokio::time::sleep_until(end.min(began + WAIT_INTERVAL)).await;
-    }
-}
-
-impl fmt::Debug for Client {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client").field("route", &self.sender.route).finish_non_exhaustive()
     }
 }
 

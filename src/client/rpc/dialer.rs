@@ -1,6 +1,6 @@
 //! Opens dedicated connections to controllers, so that bulk data never delays API calls or heartbeats.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -19,7 +19,8 @@ use crate::rpc::{
 };
 
 /// The addresses, token and TLS settings for connecting to the controllers. Clones share the list of addresses.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Dialer {{ addresses: {:?}, .. }}", self.addresses())]
 pub struct Dialer {
     connector: Connector,
     bearer: Option<MetadataValue<Ascii>>,
@@ -178,12 +179,6 @@ pub async fn with_timeout<T>(
 impl hyper::rt::Executor<BoxFuture<'static, ()>> for CancellableExecutor {
     fn execute(&self, task: BoxFuture<'static, ()>) {
         tokio::spawn(self.0.clone().run_until_cancelled_owned(task));
-    }
-}
-
-impl fmt::Debug for Dialer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Dialer").field("addresses", &self.addresses()).finish_non_exhaustive()
     }
 }
 

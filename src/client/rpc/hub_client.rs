@@ -1,6 +1,6 @@
 //! The worker's gRPC client: one session stream to a controller, and one upload stream for each requested log.
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use futures::{
     Stream, StreamExt,
@@ -27,7 +27,8 @@ use crate::rpc::{
 use drigs_core::model::TokenHash;
 
 /// A connection to one controller. Clones share it.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("HubClient {{ address: {address:?}, .. }}")]
 pub struct HubClient {
     address: String,
     bearer: Option<MetadataValue<Ascii>>,
@@ -35,6 +36,8 @@ pub struct HubClient {
 }
 
 /// An open worker session. Dropping either half ends the session.
+#[derive(derive_more::Debug)]
+#[debug("Session {{ .. }}")]
 pub struct Session {
     /// The queue of messages that the worker sends to the controller. It is small, and fills up if the controller reads too slowly.
     pub outbound: mpsc::Sender<WorkerMessage>,
@@ -175,17 +178,5 @@ impl HubClient {
             request.metadata_mut().insert("authorization", bearer.clone());
         }
         request
-    }
-}
-
-impl fmt::Debug for HubClient {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("HubClient").field("address", &self.address).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for Session {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Session").finish_non_exhaustive()
     }
 }

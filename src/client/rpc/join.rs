@@ -3,7 +3,7 @@
 //! It is `drigs1_` followed by URL-safe base64 of a JSON object and the first four bytes of that object's BLAKE3 hash. The hash
 //! detects copying mistakes. The string is not encrypted, and is as secret as the token in it.
 
-use std::{fmt, net::IpAddr};
+use std::net::IpAddr;
 
 use anyhow::{Context as _, ensure};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
@@ -17,7 +17,8 @@ const CHECKSUM_LEN: usize = 4;
 /// Maximum length of a join string that is read from standard input.
 pub const MAX_LEN: u64 = 16 << 10;
 
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("JoinString {{ controllers: {controllers:?}, .. }}")]
 pub struct JoinString {
     #[serde(rename = "for")]
     pub audience: Audience,
@@ -137,12 +138,6 @@ pub fn is_local(address: &str) -> bool {
     match host.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(ip) => ip.to_canonical().is_loopback() || ip.is_unspecified(),
         Err(_) => host.eq_ignore_ascii_case("localhost"),
-    }
-}
-
-impl fmt::Debug for JoinString {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("JoinString").field("controllers", &self.controllers).finish_non_exhaustive()
     }
 }
 

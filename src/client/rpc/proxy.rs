@@ -1,6 +1,6 @@
 //! Tunnels the connections of clients and workers through an HTTP proxy, with the CONNECT method (RFC 9110, section 9.3.6).
 
-use std::{fmt, io, sync::Arc};
+use std::{io, sync::Arc};
 
 use anyhow::{Context as _, ensure};
 use hyper::{Uri, header::HeaderValue};
@@ -15,7 +15,8 @@ use crate::rpc::dns;
 const MAX_RESPONSE_BYTES: usize = 16 << 10;
 
 /// An HTTP proxy, its credentials, and the hosts that bypass it.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Proxy {{ address: {address:?}, .. }}")]
 pub struct Proxy {
     url: String,
     address: String,
@@ -111,12 +112,6 @@ async fn read_status(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<u16> {
     let mut headers = [httparse::EMPTY_HEADER; 128];
     let mut response = httparse::Response::new(&mut headers);
     response.parse(&head).ok().and(response.code).ok_or_else(not_http)
-}
-
-impl fmt::Debug for Proxy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Proxy").field("address", &self.address).finish_non_exhaustive()
-    }
 }
 
 #[cfg(test)]

@@ -36,7 +36,8 @@ pub type CredentialCheck = Arc<dyn Fn() -> Result<(), ApiError> + Send + Sync>;
 const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// An [`Api`] restricted to one caller. Writes every change to the audit log with the caller, address, action and target.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Access {{ caller: {caller:?}, .. }}")]
 pub struct Access {
     api: Arc<dyn Api>,
     caller: Caller,
@@ -305,11 +306,5 @@ impl fmt::Display for Caller {
             Caller::LocalUser { uid, user, .. } => write!(f, "{user} (uid {uid})"),
             Caller::Job(job) => write!(f, "{} (attempt {})", job.user, job.attempt),
         }
-    }
-}
-
-impl fmt::Debug for Access {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Access").field("caller", &self.caller).finish_non_exhaustive()
     }
 }

@@ -26,7 +26,8 @@ use drigs_client::rpc::{
 use drigs_core::model::{AttemptId, Grant, Role, TokenHash, TokenName, UserName};
 
 /// Authenticates and rate-limits callers on all ports of a controller.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Admission {{ .. }}")]
 pub struct Admission {
     raft: Raft,
     clock: Clock,
@@ -343,12 +344,6 @@ async fn user_name(uid: u32) -> Result<UserName, ApiError> {
         return Err(ApiError::new(ErrorKind::Unavailable, message));
     };
     Ok(UserName::new(name))
-}
-
-impl fmt::Debug for Admission {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Admission").finish_non_exhaustive()
-    }
 }
 
 impl AdmitWorker for Admission {

@@ -19,7 +19,8 @@ use drigs_client::api::{ApiError, ErrorKind, JobAction, SubmitRequest, TargetRef
 use drigs_core::model::{Timestamp, UserName};
 
 /// A bounded buffer of recent audit records. Clones share the buffer.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("AuditLog(…)")]
 pub struct AuditLog {
     clock: Arc<dyn Fn() -> Timestamp + Send + Sync>,
     buffer: Arc<Buffer>,
@@ -176,11 +177,5 @@ impl fmt::Display for AuditRecord {
             write!(f, " (from {from})")?;
         }
         Ok(())
-    }
-}
-
-impl fmt::Debug for AuditLog {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("AuditBook(…)")
     }
 }

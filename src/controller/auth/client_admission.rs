@@ -1,6 +1,6 @@
 //! Gives each authenticated client, over gRPC or HTTP, an API handle that is restricted to its rights.
 
-use std::{fmt, net::IpAddr, sync::Arc};
+use std::{net::IpAddr, sync::Arc};
 
 use crate::{
     auth::{
@@ -24,6 +24,8 @@ use drigs_client::rpc::{
 use drigs_core::model::Role;
 
 /// Authenticates client requests, and restricts each caller to the calls that its role allows.
+#[derive(derive_more::Debug)]
+#[debug("ClientAdmission {{ .. }}")]
 pub struct ClientAdmission(Arc<Backends>);
 
 struct Backends {
@@ -108,11 +110,5 @@ impl Handler for ClientApi {
 
     fn handle_stream(&self, request: StreamRequest) -> Answer<Duplex> {
         self.backends.relay.connect_as(self.principal.clone(), request)
-    }
-}
-
-impl fmt::Debug for ClientAdmission {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ClientAdmission").finish_non_exhaustive()
     }
 }

@@ -17,7 +17,8 @@ use drigs_client::api::{Api, ApiError, ErrorKind};
 use drigs_core::model::{AttemptId, Role, Timestamp, TokenName, UserName};
 
 /// The authenticated sender of a request.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Principal({self})")]
 pub struct Principal {
     pub(crate) subject: Subject,
     pub(crate) from: Option<IpAddr>,
@@ -178,11 +179,5 @@ impl fmt::Display for Principal {
             Subject::Client(caller) => write!(f, "{caller}"),
             Subject::Worker(uuid) => write!(f, "worker {uuid}"),
         }
-    }
-}
-
-impl fmt::Debug for Principal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Principal({self})")
     }
 }

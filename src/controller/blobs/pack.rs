@@ -7,7 +7,7 @@
 //!
 //! The name gives the header's length, so one read lists a pack. The header needs no checksum, because each chunk is verified.
 
-use std::{fmt, ops::Range};
+use std::ops::Range;
 
 use bytes::{BufMut as _, Bytes};
 use uuid::Uuid;
@@ -21,7 +21,8 @@ const MAGIC: &[u8] = b"DRIGSPACK\x01";
 const RECORD_LEN: usize = 32 + 4;
 
 /// A pack's file name. It is never reused, so a late deletion cannot hit a newer pack.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{}.{count}", self.random.simple())]
 pub struct PackName {
     random: Uuid,
     count: u16,
@@ -66,12 +67,6 @@ impl PackName {
             slots.push((BlobHash(*hash), slot));
         }
         Some(slots)
-    }
-}
-
-impl fmt::Display for PackName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.random.simple(), self.count)
     }
 }
 

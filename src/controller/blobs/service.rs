@@ -1,6 +1,6 @@
 //! Authorizes and dispatches blob requests from users, workers and other controllers.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures::{FutureExt as _, future::join_all};
 use tokio::{sync::OwnedRwLockWriteGuard, time::timeout};
@@ -40,7 +40,8 @@ use drigs_core::scheduler::preparation;
 use drigs_core::state::{Command, State};
 
 /// A controller's blob storage. The default value, which simulations use, fails every request as unsupported.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("Storage({:?})", self.0.as_ref().map(|it| &it.node.config.location))]
 pub struct Storage(Option<Arc<Service>>);
 
 struct Service {
@@ -466,10 +467,4 @@ fn check_sender(peers: &Peers, request: &PeerRequest) -> Result<(), ApiError> {
         )));
     }
     Ok(())
-}
-
-impl fmt::Debug for Storage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Storage").field(&self.0.as_ref().map(|it| &it.node.config.location)).finish()
-    }
 }

@@ -26,7 +26,8 @@ use drigs_core::state::Rejection;
 
 /// Proof that an uploaded directory tree is stored durably. Keep it until the Raft command that records the upload has been
 /// proposed.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Verified({tree} in epoch {epoch})")]
 pub struct Verified {
     /// The number of garbage collections that had started in the cluster when the upload was verified. If the number has changed by
     /// the time the upload is committed in Raft, the commit is rejected, because a collection may have deleted some of its chunks.
@@ -74,12 +75,6 @@ impl Verified {
                 let _ = quorum.hold(batch.to_vec(), ChunkHold::Release).await;
             }
         }));
-    }
-}
-
-impl std::fmt::Debug for Verified {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Verified({} in epoch {})", self.tree, self.epoch)
     }
 }
 

@@ -12,7 +12,8 @@ use crate::store::{self, UsageQuery, UsageSums};
 use drigs_core::model::{Account, GpuUsage, Millis, Timestamp, Usage, WorkerId};
 use drigs_core::state::State;
 
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Meter {{ file: {file:?}, .. }}")]
 pub struct Meter {
     executor: BlockingExecutor,
     file: PathBuf,
@@ -96,11 +97,5 @@ impl Meter {
         if let Err(error) = store::add_local_usage(&self.file, &sums) {
             warn!(%error, "cannot write usage.db; recent GPU utilization measurements are lost");
         }
-    }
-}
-
-impl std::fmt::Debug for Meter {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Meter").field("file", &self.file).finish_non_exhaustive()
     }
 }

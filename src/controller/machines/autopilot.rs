@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
     sync::Arc,
     time::Duration,
 };
@@ -40,6 +39,8 @@ use drigs_core::model::{Millis, Problem, ProblemKind};
 use drigs_core::state::Command;
 
 /// The locks are taken in the order of their fields, and before that of the state.
+#[derive(derive_more::Debug)]
+#[debug("Autopilot {{ .. }}")]
 pub struct Autopilot {
     replica: Replica,
     storage: Storage,
@@ -398,11 +399,5 @@ impl Autopilot {
             machine.failure = failure;
         }
         added
-    }
-}
-
-impl fmt::Debug for Autopilot {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Autopilot").finish_non_exhaustive()
     }
 }

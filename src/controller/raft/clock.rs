@@ -6,7 +6,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -22,7 +21,8 @@ use drigs_core::model::{Millis, Timestamp};
 
 /// This controller's estimate of cluster time: the latest time that a majority of the controllers' wall clocks have reached.
 /// Clones share one clock.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Clock {{ now: {:?}, .. }}", self.now())]
 pub struct Clock {
     /// Reads this machine's wall clock, which is one of the voters' clocks from which the cluster's time is computed.
     wall: Read<Timestamp>,
@@ -35,7 +35,8 @@ pub struct Clock {
 
 /// A clock for measuring intervals. It starts at the current time of a [`Clock`] and then advances only with elapsed time. A
 /// [`Clock`] can jump forward to match other controllers; this one never jumps.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Steady {{ now: {:?}, .. }}", self.now())]
 pub struct Steady {
     boot: Read<Millis>,
     ahead: u64,
@@ -167,18 +168,6 @@ fn quorum_time(voters: &BTreeSet<NodeId>, offsets: &BTreeMap<NodeId, u64>) -> Op
     let mut times: Vec<u64> = voters.iter().filter_map(|id| offsets.get(id).copied()).collect();
     times.sort_unstable_by_key(|time| std::cmp::Reverse(*time));
     times.get(voters.len() / 2).copied()
-}
-
-impl fmt::Debug for Clock {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Clock").field("now", &self.now()).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for Steady {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Steady").field("now", &self.now()).finish_non_exhaustive()
-    }
 }
 
 fn read(clock: ClockId) -> Millis {

@@ -1,13 +1,15 @@
 //! Configuration of a Raft replica.
 
-use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use crate::blocking::BlockingExecutor;
 use crate::raft::{Clock, Fatal, NodeId, OpenError};
 use drigs_client::rpc::connector::Connector;
 use drigs_core::level::FEATURE_LEVEL;
 
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+// Other fields may hold secrets.
+#[debug("Config {{ node_id: {node_id:?}, data_dir: {data_dir:?}, peers: {peers:?}, .. }}")]
 pub struct Config {
     pub node_id: NodeId,
     pub data_dir: PathBuf,
@@ -139,16 +141,5 @@ impl Config {
             ));
         }
         Ok(())
-    }
-}
-
-impl fmt::Debug for Config {
-    /// Formats the configuration without the cluster secret, which must never be logged.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Config")
-            .field("node_id", &self.node_id)
-            .field("data_dir", &self.data_dir)
-            .field("peers", &self.peers)
-            .finish_non_exhaustive()
     }
 }

@@ -32,7 +32,8 @@ use drigs_core::model::lineage::{Relation, relation};
 use drigs_core::state::{Command, Outcome, State};
 
 /// Handle of this controller's Raft replica. Clones share the replica.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Raft {{ id: {:?}, .. }}", self.inner.id)]
 pub struct Raft {
     pub(super) inner: Arc<Replica>,
 }
@@ -410,11 +411,5 @@ impl Raft {
     /// Stops the replica and closes its files. Fails if the shutdown was unclean or timed out.
     pub async fn shutdown(&self) -> anyhow::Result<()> {
         self.inner.shutdown().await
-    }
-}
-
-impl std::fmt::Debug for Raft {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Raft").field("id", &self.inner.id).finish_non_exhaustive()
     }
 }

@@ -1,7 +1,5 @@
 //! Type configuration and aliases for openraft.
 
-use std::fmt;
-
 use bytes::Bytes;
 use openraft::type_config::alias;
 
@@ -25,7 +23,9 @@ openraft::declare_raft_types!(
 );
 
 /// A batch of commands in its stored and wire encoding. Only the state machine decodes it.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug, derive_more::Display)]
+#[debug("{} bytes", self.0.len())]
+#[display("{} bytes", self.0.len())]
 pub struct Encoded(pub Bytes);
 
 /// The result of applying one log entry: the outcome of each of its commands. Empty for Raft's no-op and membership entries.
@@ -42,15 +42,3 @@ pub type SnapshotMeta = alias::SnapshotMetaOf<Types>;
 pub type Snapshot = alias::SnapshotOf<Types, crate::store::Snapshot>;
 pub type StoredMembership = alias::StoredMembershipOf<Types>;
 pub type Vote = alias::VoteOf<Types>;
-
-impl fmt::Debug for Encoded {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} bytes", self.0.len())
-    }
-}
-
-impl fmt::Display for Encoded {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} bytes", self.0.len())
-    }
-}

@@ -1,6 +1,6 @@
 //! The state that all HTTP handlers share, and their interface to the controller.
 
-use std::{fmt, net::IpAddr, sync::Arc};
+use std::{net::IpAddr, sync::Arc};
 
 use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -31,7 +31,8 @@ pub trait Backend: Admit {
     fn default_user(&self) -> UserName;
 }
 
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("AppState {{ .. }}")]
 pub struct AppState {
     pub entrance: Arc<dyn Backend>,
     pub(super) legacy_agents: LegacyAgents,
@@ -82,11 +83,5 @@ impl AppState {
                 "too many open streams on this controller; retry later or use another controller",
             )
         })
-    }
-}
-
-impl fmt::Debug for AppState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AppState").finish_non_exhaustive()
     }
 }

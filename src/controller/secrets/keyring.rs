@@ -1,6 +1,6 @@
 //! Keeps the secrets key on every controller's disk. The key never enters the Raft log: controllers send it to each other directly.
 
-use std::{fmt, io, path::PathBuf, time::Duration};
+use std::{io, path::PathBuf, time::Duration};
 
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tracing::{info, warn};
@@ -15,7 +15,8 @@ use drigs_client::rpc::{connector::Connector, dialer::Dialer, secret_service};
 const DIRECTORY: &str = "secret-keys";
 const REPAIR_INTERVAL: Duration = Duration::from_secs(2);
 
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Keyring {{ .. }}")]
 pub struct Keyring {
     pub raft: Raft,
     /// The cluster secret, which authenticates this controller to the others.
@@ -156,11 +157,5 @@ impl Keyring {
     fn disk_error(&self, action: &str, error: &io::Error) -> ApiError {
         let (id, dir) = (self.raft.id(), self.directory());
         unavailable(format!("controller {id} cannot {action} {}: {error}", dir.display()))
-    }
-}
-
-impl fmt::Debug for Keyring {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Keyring").finish_non_exhaustive()
     }
 }

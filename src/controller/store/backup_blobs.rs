@@ -12,7 +12,6 @@
 //! Numbers are little-endian. A chunk's name is its hash, so it is not stored.
 
 use std::{
-    fmt,
     fs::{self, DirBuilder, File},
     io::{self, Read, Seek as _, SeekFrom, Write},
     os::unix::fs::DirBuilderExt as _,
@@ -31,7 +30,8 @@ const TRAILER_BYTES: i64 = 3 * 8 + 32;
 
 /// The namespace in which one user's file chunks are stored. It is a hash of the user name, because the name itself may not be a
 /// valid file name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
+#[display("{_0:032x}")]
 pub struct Namespace(pub u128);
 
 /// Statistics of the job file data in a backup, such as the number of chunks and their total size.
@@ -60,12 +60,6 @@ impl Namespace {
     /// Returns the path, relative to [`DIRECTORY`], of the file that holds this user's chunk with the given hash.
     pub fn path(self, hash: BlobHash) -> String {
         format!("{self}/{:02x}/{hash}", hash.0[0])
-    }
-}
-
-impl fmt::Display for Namespace {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
     }
 }
 

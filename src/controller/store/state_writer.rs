@@ -4,7 +4,7 @@
 //! entries in one transaction, which also rewrites far fewer pages.
 
 use std::{
-    fmt, io,
+    io,
     path::{Path, PathBuf},
     sync::{
         Arc, Weak,
@@ -27,6 +27,8 @@ use drigs_core::state::{Counters, KeyUse};
 
 /// Owns the state database and the changes that are not written to it yet. Dropping the writer discards those changes; they are
 /// applied again from the Raft log at the next start.
+#[derive(derive_more::Debug)]
+#[debug("StateWriter {{ path: {:?}, .. }}", self.shared.path)]
 pub(crate) struct StateWriter {
     // Declared first, so that the background writes have stopped before the database is dropped.
     _task: PeriodicTask,
@@ -187,11 +189,5 @@ impl Shared {
 
     fn closed(&self) -> Error {
         Error::Closed { path: self.path.clone() }
-    }
-}
-
-impl fmt::Debug for StateWriter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StateWriter").field("path", &self.shared.path).finish_non_exhaustive()
     }
 }

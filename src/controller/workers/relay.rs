@@ -5,7 +5,7 @@ mod directories;
 mod limits;
 mod listeners;
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use futures::{
     StreamExt as _,
@@ -37,7 +37,8 @@ use drigs_core::model::{Capabilities, Part, PartStatus, Role, UserName};
 use drigs_core::state::State;
 
 /// Relays byte streams between clients and running attempts through this controller. Clones share their state.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Relay {{ .. }}")]
 pub struct Relay {
     raft: Raft,
     admission: Admission,
@@ -298,10 +299,4 @@ fn not_connected(state: &State, worker: Uuid) -> ApiError {
         None => (ErrorKind::Conflict, "the job's worker was removed".to_owned()),
     };
     ApiError::new(kind, message)
-}
-
-impl fmt::Debug for Relay {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Relay").finish_non_exhaustive()
-    }
 }

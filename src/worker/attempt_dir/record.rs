@@ -33,7 +33,9 @@ const OOM_BY_OTHERS: &str = "the job was within its memory request, but others u
 pub(crate) const TMP_LINK: &str = "tmp";
 
 /// The command, environment and limits of one attempt: everything that its shim needs to run it.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+// Other fields may hold secrets.
+#[debug("Launch {{ attempt: {attempt:?}, .. }}")]
 pub struct Launch {
     #[serde(with = "as_text")]
     pub attempt: AttemptId,
@@ -543,13 +545,6 @@ impl StopCause {
             StopCause::LostContact | StopCause::Shutdown => EndReason::NodeLost,
             StopCause::Intent(reason) => reason,
         }
-    }
-}
-
-impl fmt::Debug for Launch {
-    /// Formats a job's start settings for debugging. Omits the environment variables, which may contain secrets.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Launch").field("attempt", &self.attempt).finish_non_exhaustive()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Records the GPU faults and VRAM shortages during each attempt, because a program may fail long after the cause has passed. Does
 //! no I/O: the caller supplies the result of each GPU poll.
 
-use std::{collections::BTreeMap, fmt};
+use std::collections::BTreeMap;
 
 use super::{
     GpuSnapshot,
@@ -29,7 +29,8 @@ pub struct Conditions {
 }
 
 /// A current or past fault of a GPU.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("GPU {gpu}: {reason}")]
 pub struct Fault {
     gpu: String,
     reason: String,
@@ -103,12 +104,6 @@ impl Fault {
                 }
             }
         })
-    }
-}
-
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "GPU {}: {}", self.gpu, self.reason)
     }
 }
 

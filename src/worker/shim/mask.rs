@@ -1,13 +1,14 @@
 //! Replaces secret values in a job's output with asterisks, so that they reach no log file, log tail or backup.
 
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 
 /// Minimum length in bytes of a secret that is masked. Shorter values also occur in ordinary output.
 const MIN_LEN: usize = 6;
 
 /// A streaming filter that masks secrets in one output pipe, without changing the output's length. Each line of a secret is masked
 /// separately, so the filter never delays a complete line.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Masker {{ .. }}")]
 pub struct Masker {
     /// The lines of all secrets, grouped by their first byte.
     patterns: Arc<Vec<Vec<Vec<u8>>>>,
@@ -64,12 +65,6 @@ impl Masker {
         }
         self.pending.drain(..output.len());
         output
-    }
-}
-
-impl fmt::Debug for Masker {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Masker").finish_non_exhaustive()
     }
 }
 

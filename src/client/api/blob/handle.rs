@@ -2,7 +2,6 @@
 //! controller.
 
 use std::{
-    fmt,
     future::ready,
     sync::{
         Arc,
@@ -43,7 +42,8 @@ pub trait ChunkStore: Send + Sync + 'static {
 }
 
 /// A client of blob storage. The default value fails every call as unsupported.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Blobs")]
 pub struct Blobs {
     send: Arc<dyn Fn(Request) -> Pending<Response> + Send + Sync>,
     /// The cluster's latest [`ChunkStore::put_bytes`].
@@ -149,11 +149,5 @@ impl ChunkStore for ScopedStore {
 impl Default for Blobs {
     fn default() -> Self {
         Blobs::new(|_| Box::pin(ready(Err(unsupported()))))
-    }
-}
-
-impl fmt::Debug for Blobs {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Blobs")
     }
 }

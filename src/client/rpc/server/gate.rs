@@ -1,7 +1,7 @@
 //! Checks the caller of a gRPC call before the call's body is read. Generated services decode a unary request before they call their
 //! handler, which is too late for that.
 
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 
 use axum::{
     extract::Request,
@@ -24,7 +24,8 @@ pub enum Audience {
 }
 
 /// Fails unless the caller belongs to the audience.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Gate")]
 pub struct Gate(pub Arc<dyn Fn(Audience, Credentials) -> Answer<()> + Send + Sync>);
 
 impl Gate {
@@ -42,12 +43,6 @@ impl Gate {
             }
         };
         routes.into_axum_router().route_layer(from_fn(check)).into()
-    }
-}
-
-impl fmt::Debug for Gate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Gate")
     }
 }
 

@@ -2,7 +2,7 @@
 //! loop.
 
 use std::{
-    fmt, io,
+    io,
     pin::Pin,
     sync::{Arc, OnceLock},
     task::{Context, Poll, ready},
@@ -27,6 +27,8 @@ pub enum Trust {
     Controller,
 }
 
+#[derive(derive_more::Debug)]
+#[debug("MaybeTlsStream {{ trust: {trust:?}, .. }}")]
 pub struct MaybeTlsStream {
     state: State,
     /// Whether to close the connection if the server is configured for TLS but the client sends plaintext.
@@ -125,12 +127,6 @@ impl MaybeTlsStream {
             State::Open(stream) => Some(Pin::new(&mut **stream)),
             State::Detecting(..) | State::Handshaking(_) | State::Closed => None,
         }
-    }
-}
-
-impl fmt::Debug for MaybeTlsStream {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Wire").field("trust", &self.trust).finish_non_exhaustive()
     }
 }
 

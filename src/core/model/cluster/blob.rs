@@ -9,12 +9,28 @@ use crate::model::{
 };
 
 /// The BLAKE3 hash that identifies a chunk (a piece of stored data) in the content-addressed blob store.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Debug,
+)]
 #[serde(try_from = "String", into = "String")]
+#[debug("BlobHash({self})")]
 pub struct BlobHash(pub [u8; 32]);
 
 /// Identifies a tree: a snapshot of a directory in the blob store. Its text form is `HASH:SIZE`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    derive_more::Display,
+)]
+#[display("{root}:{}", self.size.0)]
 pub struct TreeRef {
     pub root: BlobHash,
     /// Total size of the files in the snapshot.
@@ -145,12 +161,6 @@ impl fmt::Display for BlobHash {
     }
 }
 
-impl fmt::Debug for BlobHash {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "BlobHash({self})")
-    }
-}
-
 impl FromStr for BlobHash {
     type Err = ParseIdError;
 
@@ -162,12 +172,6 @@ impl FromStr for BlobHash {
 }
 
 string_conversions!(BlobHash);
-
-impl fmt::Display for TreeRef {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.root, self.size.0)
-    }
-}
 
 impl FromStr for TreeRef {
     type Err = ParseIdError;

@@ -7,7 +7,10 @@ use serde::{Deserialize, Serialize};
 use crate::model::{IdempotencyKey, Timestamp, TreeRef, UserName, is_default};
 
 /// Identifies one version of a dataset. Versions count from 1, and are never reused.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display,
+)]
+#[display("{owner}/{name}@{version}")]
 pub struct DatasetId {
     pub owner: UserName,
     pub name: String,
@@ -115,12 +118,6 @@ impl DatasetUse {
     /// Returns the path of the dataset's link in the working directory, if it has one.
     pub fn link(&self) -> Option<&str> {
         self.dir.as_deref().filter(|dir| !dir.starts_with('/'))
-    }
-}
-
-impl fmt::Display for DatasetId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}@{}", self.owner, self.name, self.version)
     }
 }
 

@@ -1,7 +1,5 @@
 //! The cluster's list of problems, which `status`, `doctor`, the dashboard, the alerts and the metrics all show.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 named_enum! {
@@ -44,7 +42,8 @@ named_enum! {
     }
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
+#[display("{cause}; {remedy}")]
 pub struct Problem {
     /// The name of a [`ProblemKind`], which may be one of a later version.
     pub kind: String,
@@ -80,12 +79,6 @@ impl Problem {
             Some(machine) => format!("{machine}: {}", self.cause),
             None => self.cause.clone(),
         }
-    }
-}
-
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}; {}", self.cause, self.remedy)
     }
 }
 

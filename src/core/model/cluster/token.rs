@@ -1,6 +1,6 @@
 //! Access tokens for users and workers. Only a token's hash is stored.
 
-use std::{fmt, str::FromStr};
+use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use uuid::Uuid;
@@ -66,7 +66,8 @@ pub enum TokenChange {
 }
 
 /// A token's hash. Compared in constant time to prevent timing attacks.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, derive_more::Debug)]
+#[debug("TokenHash(…)")]
 pub struct TokenHash(blake3::Hash);
 
 const PREFIX: &str = "drigs_";
@@ -106,12 +107,6 @@ impl TokenHash {
 
     pub fn as_bytes(&self) -> &[u8; 32] {
         self.0.as_bytes()
-    }
-}
-
-impl fmt::Debug for TokenHash {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("TokenHash(…)")
     }
 }
 

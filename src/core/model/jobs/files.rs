@@ -1,13 +1,12 @@
 //! Files uploaded with a job.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use crate::model::Bytes;
 
 /// An archive of the files uploaded with a job, identified by its hash. The contents are stored separately from the job's record.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize, derive_more::Debug)]
+#[debug("Files({hash}, {size})")]
 pub struct Files {
     /// The archive's BLAKE3 hash, in hexadecimal.
     pub hash: String,
@@ -35,9 +34,3 @@ impl PartialEq for Files {
 }
 
 impl Eq for Files {}
-
-impl fmt::Debug for Files {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Files({}, {})", self.hash, self.size)
-    }
-}

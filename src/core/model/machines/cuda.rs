@@ -12,9 +12,21 @@ use crate::model::{ComputeCapability, ParseUnitError};
 
 /// A CUDA version, such as 12.4. A driver runs programs that were built for its own version or an earlier one.
 #[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    derive_more::Display,
 )]
 #[serde(try_from = "String", into = "String")]
+#[display("{major}.{minor}")]
 pub struct CudaVersion {
     pub major: u32,
     pub minor: u32,
@@ -76,12 +88,6 @@ impl CudaVersion {
 
     pub fn of_worker(labels: &BTreeMap<String, String>) -> Option<CudaVersion> {
         labels.get(Self::LABEL)?.parse().ok()
-    }
-}
-
-impl fmt::Display for CudaVersion {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.major, self.minor)
     }
 }
 

@@ -1,4 +1,4 @@
-use std::{collections::BTreeMap, fmt, str::FromStr};
+use std::{collections::BTreeMap, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
@@ -67,8 +67,21 @@ pub enum VramGuard {
 }
 
 /// A CUDA compute capability, such as 8.0 (A100) or 9.0 (H100).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Hash)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    Hash,
+    derive_more::Display,
+)]
 #[serde(try_from = "String", into = "String")]
+#[display("{major}.{minor}")]
 pub struct ComputeCapability {
     pub major: u32,
     pub minor: u32,
@@ -137,12 +150,6 @@ impl Gpu {
 
     pub fn is_healthy(&self) -> bool {
         self.health == GpuHealth::Healthy
-    }
-}
-
-impl fmt::Display for ComputeCapability {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.major, self.minor)
     }
 }
 

@@ -116,14 +116,40 @@ impl Default for QueueName {
 }
 
 /// One task of a job; a job that is not an array has only task 0.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    derive_more::Display,
+)]
+#[display("{job}.{index}")]
 pub struct TaskId {
     pub job: JobId,
     pub index: u32,
 }
 
 /// Identifies one run of a task. Attempt numbers start at 1 and are never reused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    derive_more::Display,
+)]
+#[display("{task}.{number}")]
 pub struct AttemptId {
     pub task: TaskId,
     pub number: u32,
@@ -145,18 +171,6 @@ impl AttemptId {
     #[doc(hidden)]
     pub fn is_preparation(self) -> bool {
         self.task.index == u32::MAX && self.number >= Self::FIRST_PREPARATION
-    }
-}
-
-impl fmt::Display for TaskId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.job, self.index)
-    }
-}
-
-impl fmt::Display for AttemptId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.task, self.number)
     }
 }
 
