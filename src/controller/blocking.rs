@@ -5,7 +5,7 @@
 
 use std::{
     collections::VecDeque,
-    fmt, io,
+    io,
     ops::ControlFlow,
     panic::resume_unwind,
     sync::{
@@ -21,12 +21,13 @@ use parking_lot::Mutex;
 use tokio::{sync::Notify, task::AbortHandle};
 
 /// Runs blocking work on threads or, in simulation, on the current runtime.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
 pub enum BlockingExecutor {
     #[default]
     Threads,
     /// Runs blocking work as async tasks instead of on threads, for deterministic simulation. The closure returns the simulated
     /// duration of each call.
+    #[debug("Turns")]
     Turns(Arc<dyn Fn() -> Duration + Send + Sync>),
 }
 
@@ -275,15 +276,6 @@ impl Drop for PeriodicTask {
             }
             Runner::Task(task) => task.abort(),
         }
-    }
-}
-
-impl fmt::Debug for BlockingExecutor {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            BlockingExecutor::Threads => "Threads",
-            BlockingExecutor::Turns(_) => "Turns",
-        })
     }
 }
 

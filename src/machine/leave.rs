@@ -64,7 +64,7 @@ pub async fn run(args: LeaveArgs) -> anyhow::Result<()> {
         Ok(()) => kept.truncate(1),
         Err(error) if args.force && !stop.is_cancelled() => {
             note(format!(
-                "warning: {error:#}; if the cluster continues, run `drigs worker forget {name}` there"
+                "warning: {error:#}; if the cluster continues, run `drigs worker delete {name}` there"
             ));
             kept.extend([layout.controller(), layout.controller_config(), layout.backups()]);
         }
@@ -85,10 +85,10 @@ pub async fn run(args: LeaveArgs) -> anyhow::Result<()> {
     if settings.endpoint.is_some() {
         note(match has_login {
             true => {
-                "your login here stays valid; `drigs whoami` names its token for `drigs token revoke`"
+                "your login here stays valid; `drigs whoami` names its token for `drigs token delete`"
             }
             false => {
-                "to use the cluster from here, ask an admin for the line of `drigs user add NAME`"
+                "to use the cluster from here, ask an admin for the line of `drigs user create NAME`"
             }
         });
     }

@@ -53,7 +53,7 @@ impl Login {
             self.person.as_ref().map_or_else(|| current_user().to_string(), |it| it.name.clone());
         let line = output(&mut cluster.drigs(["user", "add", &name, "--role=admin"])).await?;
         self.run(cluster::drigs(layout, ["login"]).env("DRIGS_LOGIN", line.trim())).await?;
-        note(format!("logged in {name} as an admin; `drigs user add NAME` invites others"));
+        note(format!("logged in {name} as an admin; `drigs user create NAME` invites others"));
         Ok(())
     }
 

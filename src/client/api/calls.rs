@@ -499,7 +499,7 @@ pub struct BlobPage {
 }
 
 /// A job or one of its tasks, written as `12`, `12.3` or `12_3`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum TargetRef {
     Job(JobId),
     Task(TaskId),
@@ -515,15 +515,6 @@ impl FromStr for TargetRef {
         let expected = "a job (such as 12) or a task (such as 12.3)";
         let job = text.parse().map(TargetRef::Job);
         job.map_err(|_| ParseIdError { text: text.to_owned(), expected })
-    }
-}
-
-impl fmt::Display for TargetRef {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            TargetRef::Job(job) => job.fmt(f),
-            TargetRef::Task(task) => task.fmt(f),
-        }
     }
 }
 

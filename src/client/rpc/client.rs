@@ -5,7 +5,7 @@ mod retry;
 mod route;
 mod sender;
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures::TryFutureExt as _;
 use tokio::time::Instant;
@@ -20,10 +20,11 @@ use crate::api::{
 use crate::rpc::{blob, connector::Connector, dialer::Dialer, stream, transport};
 use drigs_core::model::JobId;
 
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
 pub struct ClientConfig {
     /// Controller addresses as `host:port`. A name may have several addresses, and is resolved again at each reconnect.
     pub controllers: Vec<String>,
+    #[debug("{:?}", token.as_ref().map(|_| "…"))]
     pub token: Option<String>,
     /// Total time allowed for a call, including all retries.
     pub deadline: Duration,
@@ -96,7 +97,7 @@ impl Client {
     /// Registers a callback for the first time that an API call gets no response for two seconds. The callback runs only once, and
     /// receives the time left until that call's deadline.
     pub fn on_slow_call(&self, callback: impl FnOnce(Duration) + Send + 'static) {
-        *self.sender.listener() = Some(Box::new(callback));
+        *self.sender.listener.lock() = Some(Box::new(callback));
     }
 }
 
@@ -159,16 +160,5 @@ async fn wait(
             return Ok(reply);
         }
         tokio::time::sleep_until(end.min(began + WAIT_INTERVAL)).await;
-    }
-}
-
-/// Debug output omits the token, to keep it out of logs.
-impl fmt::Debug for ClientConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ClientConfig")
-            .field("controllers", &self.controllers)
-            .field("token", &self.token.as_ref().map(|_| "…"))
-            .field("deadline", &self.deadline)
-            .finish()
     }
 }

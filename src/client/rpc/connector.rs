@@ -1,6 +1,6 @@
 //! Connects to other processes over plain TCP, TLS, an HTTP proxy or a simulated network.
 
-use std::{fmt, io, sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
@@ -20,13 +20,16 @@ use crate::rpc::{dns, proxy::Proxy, tls::Tls};
 /// Minimum connect timeout through a proxy, which has to resolve the controller's name and open a second connection.
 const PROXY_TIMEOUT: Duration = Duration::from_secs(5);
 
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
 pub enum Connector {
     #[default]
     Tcp,
+    #[debug("Encrypted")]
     Encrypted(Tls),
+    #[debug("Simulated")]
     Simulated(Arc<dyn Simulated>),
     /// Connections through an HTTP proxy, with TLS inside the tunnel if it is configured. Controllers never use a proxy.
+    #[debug("Proxied")]
     Proxied(Arc<Proxy>, Option<Tls>),
 }
 
@@ -175,15 +178,4 @@ impl From<Option<Tls>> for Connector {
 
 fn boxed(channel: Channel) -> GrpcChannel {
     BoxCloneSyncService::new(channel.map_err(TransportError::from))
-}
-
-impl fmt::Debug for Connector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Connector::Tcp => "Tcp",
-            Connector::Encrypted(_) => "Encrypted",
-            Connector::Simulated(_) => "Simulated",
-            Connector::Proxied(..) => "Proxied",
-        })
-    }
 }

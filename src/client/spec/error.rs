@@ -1,7 +1,5 @@
 //! Errors in a submission, with their locations.
 
-use std::fmt;
-
 use drigs_core::model::text::shorten;
 
 /// An error in a submission, with its location.
@@ -13,7 +11,7 @@ pub struct InputError {
 }
 
 /// The location of a value in a submission: `--gpus`, `job.yaml:4:3` or `job.sh:2`.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 pub struct Span(String);
 
 impl Span {
@@ -23,11 +21,5 @@ impl Span {
 
     pub fn error(&self, message: impl Into<String>) -> InputError {
         InputError { place: self.clone(), message: shorten(message.into()) }
-    }
-}
-
-impl fmt::Display for Span {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }

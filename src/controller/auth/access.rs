@@ -1,6 +1,6 @@
 //! Authorization and audit. Every client call, over gRPC or HTTP, passes through [`Access`].
 
-use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use crate::{
     auth::{
@@ -16,16 +16,20 @@ use drigs_client::api::{
 use drigs_core::model::{Role, Timestamp, TokenName, UserName, submit_context, text::shorten};
 
 /// An authenticated client.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum Caller {
     /// A caller with full access: a holder of the cluster secret or, if the cluster has no secret, root or the controller's own
     /// user.
+    #[display("cluster")]
     Cluster,
     /// The holder of a user token.
+    #[display("{user} ({token})")]
     Person { token: TokenName, user: UserName, role: Role },
     /// A user of the controller's machine who presented no token.
+    #[display("{user} (uid {uid})")]
     LocalUser { uid: u32, user: UserName, role: Role },
     /// A running job that authenticated with the access token issued to it. It acts as the job's owner, but never has admin rights.
+    #[display("{} (attempt {})", _0.user, _0.attempt)]
     Job(JobIdentity),
 }
 
@@ -294,17 +298,6 @@ impl Caller {
             Caller::Person { .. } | Caller::LocalUser { .. } | Caller::Job(_) | Caller::Cluster => {
                 Ok(())
             }
-        }
-    }
-}
-
-impl fmt::Display for Caller {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Caller::Cluster => f.write_str("cluster"),
-            Caller::Person { token, user, .. } => write!(f, "{user} ({token})"),
-            Caller::LocalUser { uid, user, .. } => write!(f, "{user} (uid {uid})"),
-            Caller::Job(job) => write!(f, "{} (attempt {})", job.user, job.attempt),
         }
     }
 }

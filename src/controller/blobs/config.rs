@@ -1,6 +1,6 @@
 //! The controller's `--storage` flags.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
@@ -55,8 +55,9 @@ pub struct StorageConfig {
     pub(super) upload_grace: Duration,
 }
 
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
 pub struct Bucket {
+    #[debug(skip)]
     pub client: Arc<AmazonS3>,
     pub prefix: Path,
 }
@@ -104,13 +105,6 @@ impl Bucket {
         let client =
             AmazonS3Builder::from_env().with_bucket_name(name).with_retry(retry).build()?;
         Ok(Bucket { client: Arc::new(client), prefix })
-    }
-}
-
-/// Formats an S3 bucket's settings for debugging. Omits the S3 client, because it holds credentials.
-impl fmt::Debug for Bucket {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Bucket").field("prefix", &self.prefix).finish_non_exhaustive()
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeMap,
-    fmt,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicUsize, Ordering},
@@ -38,10 +37,12 @@ pub struct Registry {
 }
 
 /// What selects the jobs that can get a request. The jobs of one key belong to one user.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 pub enum Key {
     /// A service's path, `/USER/NAME`.
+    #[display("the service {_0}")]
     Path(String),
+    #[display("the model `{_0}`")]
     Model(String),
 }
 
@@ -179,15 +180,6 @@ impl Registry {
     ) -> (Arc<Endpoint>, AbortOnDropHandle<()>) {
         let endpoint = Arc::new(Endpoint::new(target, relay.clone(), self.load.clone()));
         (endpoint.clone(), AbortOnDropHandle::new(tokio::spawn(endpoint.monitor())))
-    }
-}
-
-impl fmt::Display for Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Key::Path(prefix) => write!(f, "the service {prefix}"),
-            Key::Model(name) => write!(f, "the model `{name}`"),
-        }
     }
 }
 

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -50,7 +50,7 @@ pub struct Autopilot {
     backup_every: Millis,
     started: Instant,
     progress: Mutex<Progress>,
-    registry: Mutex<Registry>,
+    pub(super) registry: Mutex<Registry>,
     lineages: Mutex<Lineages>,
 }
 
@@ -113,7 +113,7 @@ impl Autopilot {
         let is_outdated = report.cluster_id != cluster_id && report.controller.take().is_some();
         match is_rival {
             true => self.lineages.lock().saw_rival(&report),
-            false => self.registry().record(report.clone())?,
+            false => self.registry.lock().record(report.clone())?,
         }
         let is_leader = self.replica.term().is_some() && self.replica.read_barrier().await.is_ok();
         // Read before the members: a controller stops being `starting` only after it was added.
@@ -127,7 +127,7 @@ impl Autopilot {
             fresh_ids: raft.read(|state| fresh_ids(&state.counters)),
             ..MachineOrders::default()
         };
-        let (mut registry, lineages) = (self.registry(), self.lineages.lock());
+        let (mut registry, lineages) = (self.registry.lock(), self.lineages.lock());
         let named = |it: &Machine| Some((it.report.name.clone(), it.report.address.clone()?));
         orders.names = registry.all().filter_map(named).collect();
         let rivals = lineages.rivals().filter_map(|it| it.address.clone());
@@ -234,7 +234,7 @@ impl Autopilot {
             (*id, self.replace_after.saturating_sub(since.elapsed()))
         };
         judge(&Facts {
-            machines: self.registry().all().collect(),
+            machines: self.registry.lock().all().collect(),
             members,
             down,
             dead_in: progress.down_since.iter().map(dead_in).collect(),
@@ -245,10 +245,6 @@ impl Autopilot {
             now: self.replica.clock.now(),
             uptime: self.started.elapsed(),
         })
-    }
-
-    pub(super) fn registry(&self) -> MutexGuard<'_, Registry> {
-        self.registry.lock()
     }
 
     async fn survey(&self) {
@@ -263,7 +259,7 @@ impl Autopilot {
             };
             let address = |it: &Machine| it.report.address.clone();
             let spares =
-                self.registry().candidates().filter(is_spare).filter_map(address).collect();
+                self.registry.lock().candidates().filter(is_spare).filter_map(address).collect();
             let (copies, ports) = tokio::join!(
                 self.storage.copies(),
                 check_ports(self.replica.raft.connector(), spares)
@@ -281,7 +277,7 @@ impl Autopilot {
                 self.lineages.lock().saw_leader();
             }
             {
-                let (members, mut registry) = (raft.status().members, self.registry());
+                let (members, mut registry) = (raft.status().members, self.registry.lock());
                 raft.read(|state| registry.follow(state, &members));
             }
             let is_supported = raft.read(|state| state.counters.feature_level >= LAB_LEVEL);
@@ -294,7 +290,7 @@ impl Autopilot {
             problems.extend(resource_problems::list(&self.replica, &self.storage));
             let lineage = self.lineages.lock().own(raft, &self.host).lineage;
             let mut changes = {
-                let registry = self.registry();
+                let registry = self.registry.lock();
                 raft.read(|it| {
                     recorder::changes(it, &registry, &status.members, &self.host, lineage)
                 })
@@ -382,7 +378,7 @@ impl Autopilot {
         let raft = &self.replica.raft;
         let new = Starting { machine, id: raft.unused_id(), since: Instant::now() };
         let Starting { id, since, .. } = *self.progress.lock().starting.get_or_insert(new);
-        let report = self.registry().get_mut(machine).map(|it| it.report.clone());
+        let report = self.registry.lock().get_mut(machine).map(|it| it.report.clone());
         let added = match report.filter(|it| it.controller == Some(id)).and_then(|it| it.address) {
             Some(address) => raft.add_another_learner(id, address).await.map_err(ApiError::from),
             None => Err(unavailable(format!("the machine has not started controller {id}"))),
@@ -395,7 +391,7 @@ impl Autopilot {
             }
             Ok(()) => None,
         };
-        if let Some(machine) = self.registry().get_mut(machine) {
+        if let Some(machine) = self.registry.lock().get_mut(machine) {
             machine.failure = failure;
         }
         added

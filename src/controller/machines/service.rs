@@ -195,8 +195,8 @@ impl MachineHandler for MachineService {
         }
         // While a cluster is being adopted, its leader may not answer reports.
         let leader = self.replica.raft.leadership().borrow().leader;
-        let is_unmanaged =
-            leader.is_some() && autopilot.registry().all().all(|it| it.report.controller != leader);
+        let is_unmanaged = leader.is_some()
+            && autopilot.registry.lock().all().all(|it| it.report.controller != leader);
         if orders.is_leader || is_unmanaged {
             orders.view = self.views(Some(machine)).await?.pop();
         }
@@ -281,7 +281,7 @@ impl MachineHandler for MachineService {
         let unknown = || unavailable("the machine has not reported to the leader");
         let view = self.views(Some(order.machine)).await?.pop().ok_or_else(unknown)?;
         let target = format!("{} to {}", view.report.name, order.program);
-        let mut registry = autopilot.registry();
+        let mut registry = autopilot.registry.lock();
         if registry.get_mut(order.machine).ok_or_else(unknown)?.order_upgrade(order)? {
             principal.audit("upgrade machines", target, &Ok(()));
         }

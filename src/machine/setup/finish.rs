@@ -68,13 +68,13 @@ pub async fn report(
         ));
     }
     if !is_candidate {
-        note("to use the cluster from here, ask an admin for the line of `drigs user add NAME`");
+        note("to use the cluster from here, ask an admin for the line of `drigs user create NAME`");
     } else if let Err(error) = async { Login::of_caller()?.ensure(layout, &cluster).await }.await {
         note(format!("warning: cannot log you in: {error:#}; fix that, and run the command again"));
     }
     if purpose.rebuilds {
         note(
-            "Waiting jobs start once all workers are back. Run `drigs worker forget NAME` for each lost one in `drigs workers`.",
+            "Waiting jobs start once all workers are back. Run `drigs worker delete NAME` for each lost one in `drigs workers`.",
         );
     }
     note(format!("{} is ready: {}", settings.name, describe(status.role)));

@@ -83,7 +83,7 @@ pub async fn run(args: &mut JoinArgs) -> anyhow::Result<()> {
     if !hosts.is_empty() {
         note(format!(
             "{} has the new addresses. Repeat this on every machine; the cluster continues once most voters have them. \
-             Then `sudo drigs join` renews your login, and `drigs user add NAME` those of others",
+             Then `sudo drigs join` renews your login, and `drigs user create NAME` those of others",
             settings.name
         ));
     }

@@ -2,7 +2,7 @@
 //! registers its own token by presenting a join token, which admits new workers.
 
 use std::{
-    fmt, fs,
+    fs,
     io::{ErrorKind, Write as _},
     path::Path,
 };
@@ -18,7 +18,8 @@ use drigs_client::rpc::{
 };
 use drigs_core::model::TokenName;
 
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Credential {{ worker: {worker}, .. }}")]
 pub struct Credential {
     worker: Uuid,
     /// The token from the worker's configuration: the cluster's shared secret, or a join token (which admits new workers).
@@ -99,13 +100,6 @@ fn write(path: &Path, own: &str) -> std::io::Result<()> {
     file.write_all(own.as_bytes())?;
     file.sync_all()?;
     fs::rename(&temp, path)
-}
-
-/// Formats the credential without its tokens, to keep them out of logs.
-impl fmt::Debug for Credential {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Credential").field("worker", &self.worker).finish_non_exhaustive()
-    }
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use futures::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream, FuturesUnordered},
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tonic::{
     Request, Response, Status,
     metadata::{Ascii, MetadataValue},
@@ -134,23 +134,19 @@ impl Sender {
             }
         };
         tokio::pin!(sending);
-        if self.listener().is_some() {
+        if self.listener.lock().is_some() {
             let delay = call.extra_time + NOTICE_DELAY;
             if let Ok(result) = tokio::time::timeout(delay, &mut sending).await {
                 return result;
             }
             // No notice is needed if the call is about to fail.
             if end.left() >= NOTICE_DELAY / 2
-                && let Some(listener) = self.listener().take()
+                && let Some(listener) = self.listener.lock().take()
             {
                 listener(end.left());
             }
         }
         sending.await
-    }
-
-    pub(super) fn listener(&self) -> MutexGuard<'_, Option<Listener>> {
-        self.listener.lock()
     }
 
     /// Sends a hedged request: whenever the controller tried last stays silent, the call also goes to the next one, and the first

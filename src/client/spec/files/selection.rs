@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt, fs, io,
+    fs, io,
     path::{Path, PathBuf},
 };
 
@@ -44,24 +44,17 @@ pub struct LeftOut {
     pub reason: Reason,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, derive_more::Display)]
 #[serde(rename_all = "snake_case")]
 pub enum Reason {
+    #[display("ignored by Git's rules")]
     Gitignore,
+    #[display("ignored by .drigsignore")]
     Drigsignore,
+    #[display("a FIFO, socket or device")]
     SpecialFile,
+    #[display("a virtual environment")]
     VirtualEnvironment,
-}
-
-impl fmt::Display for Reason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Reason::Gitignore => "ignored by Git's rules",
-            Reason::Drigsignore => "ignored by .drigsignore",
-            Reason::SpecialFile => "a FIFO, socket or device",
-            Reason::VirtualEnvironment => "a virtual environment",
-        })
-    }
 }
 
 impl Selection {

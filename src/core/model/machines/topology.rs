@@ -15,7 +15,8 @@ pub struct Topology {
 }
 
 /// The link between two GPUs, slowest first. Names and meanings follow `nvidia-smi topo -m`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
+#[display(rename_all = "UPPERCASE")]
 pub enum Link {
     /// The link crosses the interconnect between NUMA nodes.
     Sys,
@@ -28,6 +29,7 @@ pub enum Link {
     /// The link crosses at most one PCIe bridge.
     Pix,
     /// The GPUs are connected by this many parallel NVLinks.
+    #[display("NV{_0}")]
     Nv(NonZeroU8),
 }
 
@@ -124,19 +126,6 @@ impl FromStr for Topology {
 }
 
 string_conversions!(Topology);
-
-impl fmt::Display for Link {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Link::Sys => f.write_str("SYS"),
-            Link::Node => f.write_str("NODE"),
-            Link::Phb => f.write_str("PHB"),
-            Link::Pxb => f.write_str("PXB"),
-            Link::Pix => f.write_str("PIX"),
-            Link::Nv(count) => write!(f, "NV{count}"),
-        }
-    }
-}
 
 /// A partially parsed `nvidia-smi` matrix: the GPU column names and the rows read so far.
 struct Matrix<'a> {
