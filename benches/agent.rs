@@ -8,7 +8,6 @@ use clap::Parser;
 use common::{
     Harness,
     lab::{self, Lab, LabSize},
-    process::Memory,
     table::{self, ResultTable},
 };
 use drigs::{
@@ -42,7 +41,7 @@ async fn measure(options: Options) -> anyhow::Result<()> {
     table::print_machine(harness.dir())?;
     let attempts: u32 = harness.pick(200, 5);
     let length = Duration::from_secs(options.seconds.unwrap_or(harness.pick(60, 1)));
-    let lab = Lab::start_with(harness.dir(), LabSize { workers: 1, cpus: attempts }, &GPUS).await?;
+    let lab = Lab::start_with(harness.dir(), LabSize { workers: 1, cpus: attempts }, &GPUS)?;
     let (agent, dir) = lab.agent()?;
     let worker = Worker { agent, dir };
     let headings = ["", "processes", "CPU, % of a core", "memory (PSS), MiB"];

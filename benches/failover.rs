@@ -99,7 +99,7 @@ async fn compare(options: Options, peers: Peers) -> anyhow::Result<()> {
         settle_ms: options.harness.pick(800, 200),
     };
     let mut drigs =
-        Drigs::start(Lab::start(root, LabSize { workers: WORKERS, cpus: CPUS }).await?).await?;
+        Drigs::start(Lab::start(root, LabSize { workers: WORKERS, cpus: CPUS })?).await?;
     let mut etcd = match peers.etcd {
         Some(namespace) => Some(Etcd::start(root, namespace).await?),
         None => None,

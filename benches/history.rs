@@ -102,8 +102,7 @@ async fn compare(options: Options) -> anyhow::Result<()> {
     table::print_machine(harness.dir())?;
     let finished = options.finished.unwrap_or(harness.pick(20_000, 100));
     let size = LabSize { workers: 0, cpus: 1 };
-    let (short, long) =
-        (Lab::start(harness.dir(), size).await?, Lab::start(harness.dir(), size).await?);
+    let (short, long) = (Lab::start(harness.dir(), size)?, Lab::start(harness.dir(), size)?);
     tokio::try_join!(short.wait_until_all_applied(), long.wait_until_all_applied())?;
     let clusters = [
         Cluster::prepare(harness, short, finished).await?,

@@ -17,7 +17,6 @@ use common::{
     Harness,
     fill::{self, Jobs},
     latency::ms,
-    process::Memory,
     table,
 };
 use drigs::{
@@ -29,6 +28,7 @@ use drigs::{
     },
 };
 use rustix::time::{ClockId, clock_gettime};
+use test_support::lab::member::Memory;
 
 /// Fill a store with jobs, then load, copy and install it
 #[derive(Parser, Debug)]

@@ -36,7 +36,7 @@ async fn measure(options: Options) -> anyhow::Result<()> {
     let harness = &options.harness;
     table::print_machine(harness.dir())?;
     let jobs = options.jobs.unwrap_or(harness.pick(300_000, 200));
-    let lab = Lab::start(harness.dir(), LabSize { workers: 1, cpus: 1 }).await?;
+    let lab = Lab::start(harness.dir(), LabSize { workers: 1, cpus: 1 })?;
     lab::occupy(&lab.client()?).await?;
     let mut readings = vec![lab.memory_of_controllers()?];
     for step in 0..2 {

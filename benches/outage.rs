@@ -70,7 +70,7 @@ async fn measure(options: Options) -> anyhow::Result<()> {
     let queued = options.queued.unwrap_or(harness.pick(10_000, 200));
     let running = options.running.unwrap_or(harness.pick(50, 4));
     let cpus = u32::try_from(running.div_ceil(WORKERS)).context("--running is too large")?;
-    let mut lab = Lab::start(harness.dir(), LabSize { workers: WORKERS, cpus }).await?;
+    let mut lab = Lab::start(harness.dir(), LabSize { workers: WORKERS, cpus })?;
     let (client, witness) = (lab.client()?, lab.witness()?);
 
     let fill = cpus as usize * WORKERS;

@@ -56,7 +56,7 @@ async fn restart(options: Options) -> anyhow::Result<()> {
     let queued = options.queued.unwrap_or(harness.pick(1_000_000, 200));
     let finished = options.finished.unwrap_or(harness.pick(1_000_000, 200));
     let submitted = options.submitted.unwrap_or(harness.pick(20_000, 200));
-    let mut lab = Lab::start(harness.dir(), LabSize { workers: 1, cpus: 1 }).await?;
+    let mut lab = Lab::start(harness.dir(), LabSize { workers: 1, cpus: 1 })?;
     let client = lab.client()?;
     // Occupy the only CPU, so that queued jobs stay queued.
     let long = JobSpec { priority: JobSpec::MAX_PRIORITY, ..job("long", &["sleep", "86400"]) };

@@ -105,7 +105,7 @@ async fn compare(options: Options) -> anyhow::Result<()> {
 impl Cluster {
     async fn start(harness: &Harness, size: usize) -> anyhow::Result<Cluster> {
         let flags = ["--gpus", "none", "--lease", &format!("{}s", LEASE.as_secs())];
-        let lab = Lab::start_with(harness.dir(), LabSize { workers: 0, cpus: 1 }, &flags).await?;
+        let lab = Lab::start_with(harness.dir(), LabSize { workers: 0, cpus: 1 }, &flags)?;
         let workers = Workers::connect(&lab, size).await?;
         Ok(Cluster { workers, lab, size, submitted: 0 })
     }

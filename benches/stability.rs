@@ -54,7 +54,7 @@ async fn measure(options: Options) -> anyhow::Result<()> {
     let harness = &options.harness;
     table::print_machine(harness.dir())?;
     let length = Duration::from_secs(options.seconds.unwrap_or(harness.pick(600, 5)));
-    let mut lab = Lab::start(harness.dir(), LabSize { workers: WORKERS, cpus: CPUS }).await?;
+    let mut lab = Lab::start(harness.dir(), LabSize { workers: WORKERS, cpus: CPUS })?;
     let before = lab.cluster().await?;
     options.stall.plant(&mut lab, length.mul_f64(0.8))?;
     let (run, churn, read, changes, memory) = tokio::try_join!(

@@ -20,7 +20,6 @@ use common::{
     namespace::Namespace,
     nomad::Nomad,
     peers::Peers,
-    process::Memory,
     stall::Stall,
     table::{self, ResultTable},
 };
@@ -29,6 +28,7 @@ use drigs::{
     model::{Array, IndexSet, JobSpec},
     rpc::client::Client,
 };
+use test_support::lab::member::Memory;
 use tokio::sync::Mutex;
 
 /// Measure submission and task throughput
@@ -146,7 +146,7 @@ async fn submit_over_http(
     length: Duration,
     side: &mut Side,
 ) -> anyhow::Result<()> {
-    let lab = Lab::start(harness.dir(), LabSize { workers: 1, cpus: 1 }).await?;
+    let lab = Lab::start(harness.dir(), LabSize { workers: 1, cpus: 1 })?;
     let mut clients = Vec::new();
     for number in 0..MANY {
         clients.push(Arc::new(Mutex::new(lab.rest_client(number).await?)));
@@ -199,7 +199,7 @@ async fn submit_to_lab(
     held: bool,
     side: &mut Side,
 ) -> anyhow::Result<()> {
-    let mut lab = Lab::start(options.harness.dir(), LabSize { workers: 1, cpus: 1 }).await?;
+    let mut lab = Lab::start(options.harness.dir(), LabSize { workers: 1, cpus: 1 })?;
     let clients: Vec<Client> =
         (0..CONNECTIONS).map(|_| lab.client()).collect::<anyhow::Result<_>>()?;
     if !held {
@@ -328,7 +328,7 @@ fn print_memory(sides: &[(&str, &Side)]) {
 
 /// Measures tasks that run `true` on one worker with two CPUs.
 async fn measure_tasks(harness: &Harness) -> anyhow::Result<()> {
-    let lab = Lab::start(harness.dir(), LabSize { workers: 1, cpus: 2 }).await?;
+    let lab = Lab::start(harness.dir(), LabSize { workers: 1, cpus: 2 })?;
     let client = lab.client()?;
     let idle_memory = lab.memory_of_controllers()?;
     let worker_memory = lab.memory_of_workers()?;

@@ -13,6 +13,7 @@ use std::{
 
 use anyhow::Context as _;
 use tempfile::TempDir;
+use test_support::lab::member::{Member, Memory};
 use test_support::{ports, wait::try_wait_until_async};
 use tonic::{
     Request, Status,
@@ -22,10 +23,7 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use super::{
-    namespace::Namespace,
-    process::{Member, Memory},
-};
+use super::namespace::Namespace;
 
 const MEMBERS: u64 = 3;
 const START_DEADLINE: Duration = Duration::from_secs(30);
@@ -99,7 +97,7 @@ impl Etcd {
             let (url, peer) = (&urls[2 * id as usize - 2], &urls[2 * id as usize - 1]);
             let argv = argv(id, url, peer, &cluster.join(","), etcd._dir.path());
             let log = etcd._dir.path().join(format!("m{id}.log"));
-            let node = Node { member: Member::start(argv, log)?, url: url.clone() };
+            let node = Node { member: Member::start(&argv, log)?, url: url.clone() };
             etcd.members.insert(id, node);
         }
         for id in 1..=MEMBERS {
@@ -167,14 +165,6 @@ impl Etcd {
     async fn status(&self, id: u64) -> anyhow::Result<wire::StatusResponse> {
         let client = self.client(id, STATUS_DEADLINE)?;
         Ok(client.unary("/etcdserverpb.Maintenance/Status", wire::StatusRequest {}).await?)
-    }
-}
-
-impl Drop for Etcd {
-    fn drop(&mut self) {
-        for node in self.members.values_mut() {
-            node.member.kill();
-        }
     }
 }
 

@@ -1,11 +1,11 @@
-//! A DRIGS cluster of real processes, started with `drigs lab`.
+//! Clients, waits and measurements for a [`Detached`] lab.
 
 use std::{
     collections::BTreeMap,
     ffi::OsString,
     fs,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Stdio},
+    process::Stdio,
     time::{Duration, Instant},
 };
 
@@ -16,18 +16,17 @@ use drigs::{
     model::{IdempotencyKey, JobId, JobSpec, TaskState, UserName},
     rpc::client::{Client, ClientConfig},
 };
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tempfile::TempDir;
 use test_support::{
-    lab::detached::{self, Access, Pids},
-    ports::reserve_address,
+    lab::{
+        detached::{Detached, controller},
+        member::{Member, Memory},
+    },
     wait::try_wait_until_async,
 };
 
-use super::{
-    process::{Member, Memory},
-    rest::RestClient,
-};
+use super::rest::RestClient;
 
 /// Timeout of a call. It is longer than any election.
 const CALL_DEADLINE: Duration = Duration::from_secs(20);
@@ -55,45 +54,32 @@ pub struct LabSize {
 
 #[derive(Debug)]
 pub struct Lab {
-    dir: PathBuf,
+    processes: Detached,
     addresses: Vec<String>,
     token: String,
-    controllers: BTreeMap<u64, Member>,
-    workers: Vec<Member>,
     /// The temporary directory, deleted after the processes have exited.
     scratch: TempDir,
 }
 
 impl Lab {
-    pub async fn start(root: &Path, size: LabSize) -> anyhow::Result<Lab> {
-        Lab::start_with(root, size, &["--gpus", "none"]).await
+    pub fn start(root: &Path, size: LabSize) -> anyhow::Result<Lab> {
+        Lab::start_with(root, size, &["--gpus", "none"])
     }
 
     /// Starts a lab with extra flags for `drigs lab`.
-    pub async fn start_with(root: &Path, size: LabSize, flags: &[&str]) -> anyhow::Result<Lab> {
+    pub fn start_with(root: &Path, size: LabSize, flags: &[&str]) -> anyhow::Result<Lab> {
         let scratch = tempfile::Builder::new()
             .prefix("drigs-")
             .tempdir_in(root)
             .with_context(|| format!("cannot create a directory in {}", root.display()))?;
         let dir = scratch.path().canonicalize()?.join("lab");
-        Starting::begin(&dir, scratch.path(), size, flags)?.finish().await?;
-        let (pids, access) = (Pids::read(&dir)?, Access::read(&dir)?);
-        let mut lab = Lab {
-            addresses: access.controllers.split(',').map(str::to_owned).collect(),
-            token: access.token,
-            controllers: BTreeMap::new(),
-            workers: Vec::new(),
-            dir,
-            scratch,
-        };
-        for (id, pid) in pids.controllers {
-            let member = Member::adopt(pid, lab.dir.join(format!("controller-{id}.log")))?;
-            lab.controllers.insert(id, member);
-        }
-        for (name, pid) in pids.workers {
-            lab.workers.push(Member::adopt(pid, lab.dir.join(format!("{name}.log")))?);
-        }
-        Ok(lab)
+        let (workers, cpus) = (size.workers.to_string(), size.cpus.to_string());
+        let flags =
+            [&["--controllers", "3", "--workers", &workers, "--cpus", &cpus], flags].concat();
+        let processes = Detached::start(program().into(), dir, &flags, &[])?;
+        let access = processes.access()?;
+        let addresses = access.controllers.split(',').map(str::to_owned).collect();
+        Ok(Lab { processes, addresses, token: access.token, scratch })
     }
 
     /// Returns a gRPC client with its own connection.
@@ -107,10 +93,8 @@ impl Lab {
 
     /// Returns an HTTP client. `number` selects the controller, round-robin.
     pub async fn rest_client(&self, number: usize) -> anyhow::Result<RestClient> {
-        let controller =
-            self.controllers.values().cycle().nth(number % self.controllers.len().max(1));
-        let argv = controller.context("there are no controllers")?.argv();
-        RestClient::connect(flag_value(argv, "--http")?, &self.token).await
+        let ids = self.ids();
+        RestClient::connect(self.flag_of(ids[number % ids.len()], "--http")?, &self.token).await
     }
 
     /// Creates a record of job starts in the lab's temporary directory.
@@ -130,21 +114,24 @@ impl Lab {
 
     /// Returns the value of a flag on a controller's command line.
     pub fn flag_of(&self, id: u64, flag: &str) -> anyhow::Result<&str> {
-        let controller = self.controllers.get(&id);
-        flag_value(controller.with_context(|| format!("unknown controller {id}"))?.argv(), flag)
+        self.processes.members[&controller(id)].flag(flag)
     }
 
     pub fn ids(&self) -> Vec<u64> {
-        self.controllers.keys().copied().collect()
+        self.processes
+            .members
+            .keys()
+            .filter_map(|it| it.strip_prefix("controller-")?.parse().ok())
+            .collect()
     }
 
     pub fn controller(&mut self, id: u64) -> anyhow::Result<&mut Member> {
-        self.controllers.get_mut(&id).with_context(|| format!("unknown controller {id}"))
+        self.processes.member(&controller(id))
     }
 
     /// Returns a controller's data directory.
     pub fn data_dir(&self, id: u64) -> PathBuf {
-        self.dir.join(format!("controller-{id}"))
+        self.processes.dir.join(controller(id))
     }
 
     pub async fn cluster(&self) -> anyhow::Result<ClusterView> {
@@ -162,17 +149,14 @@ impl Lab {
 
     /// Restarts an exited controller with its original command line.
     pub fn restart(&mut self, id: u64) -> anyhow::Result<()> {
-        let member = self.controller(id)?;
-        member.restart()?;
-        let pid = member.pid();
-        Pids::set_controller(&self.dir, id, pid)
+        self.controller(id)?.restart()
     }
 
     /// Sends SIGKILL to all controllers, and waits until they have exited.
     pub async fn kill_all(&mut self) -> anyhow::Result<()> {
-        self.controllers.values().for_each(|member| member.signal(Signal::KILL));
-        for member in self.controllers.values_mut() {
-            member.wait_until_gone().await?;
+        self.members("controller").for_each(|member| member.signal(Signal::KILL));
+        for id in self.ids() {
+            self.controller(id)?.wait_until_gone().await?;
         }
         Ok(())
     }
@@ -184,24 +168,11 @@ impl Lab {
     /// Kills and wipes a controller, and replaces it with a new one. Returns the time from the new controller's start until it is
     /// a voter and the old one is removed.
     pub async fn replace(&mut self, lost: u64, newcomer: u64) -> anyhow::Result<Duration> {
-        let old =
-            self.controllers.get_mut(&lost).with_context(|| format!("no controller {lost}"))?;
-        old.kill();
-        let (mut argv, data) = (old.argv().to_vec(), self.data_dir(lost));
-        fs::remove_dir_all(&data).with_context(|| format!("cannot wipe {}", data.display()))?;
-        let address = reserve_address();
-        let name = format!("controller-{newcomer}");
-        let peers = flag_value(&argv, "--peers")?.to_owned();
-        replace_value(&mut argv, "--peers", &format!("{peers},{newcomer}={address}"))?;
-        replace_value(&mut argv, "--id", &newcomer.to_string())?;
-        replace_value(&mut argv, "--listen", &address)?;
-        replace_value(&mut argv, "--http", "127.0.0.1:0")?;
-        let data = self.data_dir(newcomer);
-        replace_value(&mut argv, "--data-dir", data.to_str().context("the path is not UTF-8")?)?;
+        self.controller(lost)?.kill();
+        fs::remove_dir_all(self.data_dir(lost)).context("cannot wipe the data directory")?;
         let began = Instant::now();
-        let member = Member::start(argv, self.dir.join(format!("{name}.log")))?;
-        self.controllers.remove(&lost);
-        self.controllers.insert(newcomer, member);
+        let address = self.processes.start_controller(newcomer)?;
+        self.processes.members.remove(&controller(lost));
         let output = tokio::process::Command::new(program())
             .args(["-H", &self.addresses.join(","), "cluster", "replace", &lost.to_string()])
             .arg(format!("{newcomer}={address}"))
@@ -246,106 +217,22 @@ impl Lab {
     }
 
     pub fn memory_of_controllers(&self) -> anyhow::Result<Vec<Memory>> {
-        self.controllers.values().map(Member::memory).collect()
+        self.members("controller").map(Member::memory).collect()
     }
 
     /// Returns the agent's pid and data directory for a lab with one worker.
     pub fn agent(&self) -> anyhow::Result<(u32, PathBuf)> {
-        let [agent] = &self.workers[..] else {
-            bail!("expected one worker, found {}", self.workers.len())
-        };
-        Ok((agent.pid(), self.dir.join("worker-1")))
+        let agent = self.members("worker").next().context("the lab has no worker")?;
+        Ok((agent.pid(), self.processes.dir.join("worker-1")))
     }
 
     pub fn memory_of_workers(&self) -> anyhow::Result<Vec<Memory>> {
-        self.workers.iter().map(Member::memory).collect()
-    }
-}
-
-impl Drop for Lab {
-    fn drop(&mut self) {
-        detached::stop(program(), &self.dir);
-        // Kill any process that `drigs lab stop` does not know or could not stop.
-        for member in self.controllers.values_mut().chain(&mut self.workers) {
-            member.kill();
-        }
-    }
-}
-
-/// A running `drigs lab --detach`. Dropping it sends SIGTERM, so that it stops the processes that it has started.
-#[derive(Debug)]
-struct Starting {
-    child: Child,
-    log: PathBuf,
-}
-
-impl Starting {
-    fn begin(
-        dir: &Path,
-        scratch: &Path,
-        size: LabSize,
-        flags: &[&str],
-    ) -> anyhow::Result<Starting> {
-        let log = scratch.join("start.log");
-        let output = fs::File::create(&log).context("cannot write the lab's log")?;
-        let child = Command::new(program())
-            .args(["lab", "--detach", "--controllers", "3"])
-            .args(flags)
-            .args(["--workers", &size.workers.to_string()])
-            .args(["--cpus", &size.cpus.to_string()])
-            .arg("--dir")
-            .arg(dir)
-            .env_remove("DRIGS_TOKEN")
-            .stdin(Stdio::null())
-            .stdout(output.try_clone().context("cannot share the log file")?)
-            .stderr(output)
-            .spawn()
-            .with_context(|| format!("cannot start {}", program().display()))?;
-        Ok(Starting { child, log })
+        self.members("worker").map(Member::memory).collect()
     }
 
-    async fn finish(mut self) -> anyhow::Result<()> {
-        let mut ended: Option<ExitStatus> = None;
-        try_wait_until_async("the lab is ready", 2 * CLUSTER_DEADLINE, async || {
-            ended = self.child.try_wait().ok().flatten();
-            ended.is_some()
-        })
-        .await?;
-        if !ended.is_some_and(|status| status.success()) {
-            let printed = fs::read_to_string(&self.log).unwrap_or_default();
-            bail!("the lab did not start:\n{printed}");
-        }
-        Ok(())
+    fn members(&self, kind: &str) -> impl Iterator<Item = &Member> {
+        self.processes.members.iter().filter(move |it| it.0.starts_with(kind)).map(|it| it.1)
     }
-}
-
-impl Drop for Starting {
-    fn drop(&mut self) {
-        if matches!(self.child.try_wait(), Ok(None)) {
-            if let Some(pid) = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw) {
-                // The process may have just exited.
-                let _ = kill_process(pid, Signal::TERM);
-            }
-            // The lab's own timeouts bound this wait.
-            let _ = self.child.wait();
-        }
-    }
-}
-
-fn flag_index(argv: &[OsString], flag: &str) -> anyhow::Result<usize> {
-    let at = argv.iter().position(|word| word == flag).map(|at| at + 1);
-    at.filter(|at| *at < argv.len())
-        .with_context(|| format!("the controller's command line has no {flag}"))
-}
-
-fn flag_value<'a>(argv: &'a [OsString], flag: &str) -> anyhow::Result<&'a str> {
-    argv[flag_index(argv, flag)?].to_str().with_context(|| format!("{flag} is not UTF-8"))
-}
-
-fn replace_value(argv: &mut [OsString], flag: &str, value: &str) -> anyhow::Result<()> {
-    let at = flag_index(argv, flag)?;
-    argv[at] = value.into();
-    Ok(())
 }
 
 /// Files to which jobs append a line when they start. They show what ran, independently of DRIGS.

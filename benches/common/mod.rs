@@ -11,7 +11,6 @@ pub mod load;
 pub mod namespace;
 pub mod nomad;
 pub mod peers;
-pub mod process;
 pub mod rest;
 pub mod stall;
 pub mod table;

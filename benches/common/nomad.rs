@@ -14,14 +14,11 @@ use anyhow::Context as _;
 use hyper::Method;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use test_support::lab::member::{Member, Memory};
 use test_support::{ports, wait::try_wait_until_async};
 use tokio::time::timeout;
 
-use super::{
-    http::HttpClient,
-    namespace::Namespace,
-    process::{Member, Memory},
-};
+use super::{http::HttpClient, namespace::Namespace};
 
 const SERVERS: usize = 3;
 const START_DEADLINE: Duration = Duration::from_secs(60);
@@ -76,7 +73,7 @@ impl Nomad {
             fs::write(&file, config(id, *own, &all, &data).to_string())
                 .with_context(|| format!("cannot write {}", file.display()))?;
             let argv = vec!["nomad".into(), "agent".into(), "-config".into(), OsString::from(file)];
-            let member = Member::start(argv, data.with_extension("log"))?;
+            let member = Member::start(&argv, data.with_extension("log"))?;
             nomad.servers.insert(id, Server { member, http: own.http.to_string() });
         }
         for id in nomad.ids() {
@@ -148,14 +145,6 @@ impl Nomad {
             }
         }
         all
-    }
-}
-
-impl Drop for Nomad {
-    fn drop(&mut self) {
-        for server in self.servers.values_mut() {
-            server.member.kill();
-        }
     }
 }
 

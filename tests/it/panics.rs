@@ -31,7 +31,7 @@ fn poisoned(stage: &str) -> (Lab, &'static str, String) {
     let (name, index) = CONTROLLERS.into_iter().find_map(report).unwrap();
     submission.kill().unwrap();
     submission.wait().unwrap();
-    CONTROLLERS.into_iter().for_each(|name| lab.kill_if_alive(name));
+    CONTROLLERS.into_iter().for_each(|name| lab.kill(name));
     (lab, name, index)
 }
 

@@ -1,17 +1,27 @@
-//! Reads the files that `drigs lab --detach` leaves in its directory, and stops such a lab. Benchmarks use this too.
+//! The processes of `drigs lab --detach`, for tests and benchmarks.
 
 use std::{
     collections::BTreeMap,
-    ffi::OsStr,
     fs,
-    path::Path,
+    path::PathBuf,
     process::{Command, Stdio},
 };
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use serde::Deserialize;
 
-use crate::process::text;
+use super::member::Member;
+use crate::{ports::reserve_address, process::text};
+
+/// A running lab. Dropping it stops its processes and jobs.
+#[derive(Debug)]
+pub struct Detached {
+    program: PathBuf,
+    pub dir: PathBuf,
+    pub env: Vec<(String, String)>,
+    /// By name, such as `controller-1` and `worker-2`.
+    pub members: BTreeMap<String, Member>,
+}
 
 /// What a client needs to reach the lab, from `lab.env`.
 #[derive(Debug)]
@@ -21,18 +31,45 @@ pub struct Access {
     pub token: String,
 }
 
-/// The lab's processes, from `pids.json`.
-#[derive(Debug, Deserialize)]
-pub struct Pids {
-    pub controllers: BTreeMap<u64, u32>,
-    pub workers: BTreeMap<String, u32>,
+/// The contents of `pids.json`.
+#[derive(Deserialize)]
+struct Pids {
+    controllers: BTreeMap<u64, u32>,
+    workers: BTreeMap<String, u32>,
 }
 
-impl Access {
-    /// # Errors
-    /// If the file is missing or incomplete.
-    pub fn read(dir: &Path) -> anyhow::Result<Access> {
-        let env = fs::read_to_string(dir.join("lab.env")).context("the lab left no lab.env")?;
+impl Detached {
+    /// Starts a lab in the new directory `dir`. All its processes get `env`.
+    pub fn start(
+        program: PathBuf,
+        dir: PathBuf,
+        flags: &[&str],
+        env: &[(&str, &str)],
+    ) -> anyhow::Result<Detached> {
+        let output = Command::new(&program)
+            .args(["lab", "--detach", "--dir"])
+            .arg(&dir)
+            .args(flags)
+            .env_remove("DRIGS_TOKEN")
+            .envs(env.iter().copied())
+            .stdin(Stdio::null())
+            .output()
+            .with_context(|| format!("cannot start {}", program.display()))?;
+        ensure!(output.status.success(), "the lab did not start:\n{}", text(&output));
+        let env = env.iter().map(|&(name, value)| (name.into(), value.into())).collect();
+        let mut lab = Detached { program, dir, env, members: BTreeMap::new() };
+        let pids: Pids = serde_json::from_slice(&fs::read(lab.dir.join("pids.json"))?)?;
+        let controllers = pids.controllers.into_iter().map(|(id, pid)| (controller(id), pid));
+        for (name, pid) in controllers.chain(pids.workers) {
+            let member = Member::adopt(pid, &lab.env, lab.log(&name))?;
+            lab.members.insert(name, member);
+        }
+        Ok(lab)
+    }
+
+    pub fn access(&self) -> anyhow::Result<Access> {
+        let env =
+            fs::read_to_string(self.dir.join("lab.env")).context("the lab left no lab.env")?;
         let variable = |name: &str| {
             let prefix = format!("export {name}=");
             let value = env.lines().find_map(|line| line.strip_prefix(&prefix));
@@ -40,37 +77,61 @@ impl Access {
         };
         Ok(Access { controllers: variable("DRIGS_CONTROLLERS")?, token: variable("DRIGS_TOKEN")? })
     }
-}
 
-impl Pids {
-    /// # Errors
-    /// If the file is missing or damaged.
-    pub fn read(dir: &Path) -> anyhow::Result<Pids> {
-        serde_json::from_value(read_pids(dir)?).context("pids.json is damaged")
+    pub fn member(&mut self, name: &str) -> anyhow::Result<&mut Member> {
+        self.members.get_mut(name).with_context(|| format!("the lab has no {name}"))
     }
 
-    /// Records the pid of a restarted controller, so that [`stop`] finds it.
-    ///
-    /// # Errors
-    /// If the file cannot be read or written.
-    pub fn set_controller(dir: &Path, id: u64, pid: u32) -> anyhow::Result<()> {
-        let mut pids = read_pids(dir)?;
-        pids["controllers"][id.to_string()] = pid.into();
-        fs::write(dir.join("pids.json"), pids.to_string()).context("cannot write pids.json")
+    pub fn log(&self, name: &str) -> PathBuf {
+        self.dir.join(format!("{name}.log"))
+    }
+
+    /// Records the command line of `template`, with `flags` replaced or added, as that of `name`.
+    pub fn change_command(&mut self, template: &str, name: &str, flags: &[(&str, &str)]) {
+        let mut argv = self.members[template].argv.clone();
+        for &(flag, value) in flags {
+            match argv.iter().position(|word| word == flag) {
+                Some(index) => argv[index + 1] = value.into(),
+                None => argv.extend([flag.into(), value.into()]),
+            }
+        }
+        let new = Member::new(Vec::new(), &self.env, self.log(name));
+        self.members.entry(name.into()).or_insert(new).argv = argv;
+    }
+
+    /// Starts another controller with an empty data directory, and returns its address.
+    pub fn start_controller(&mut self, id: u64) -> anyhow::Result<String> {
+        let (name, first, listen) = (controller(id), controller(1), reserve_address());
+        let peers = format!("{},{id}={listen}", self.member(&first)?.flag("--peers")?);
+        let dir = self.dir.join(&name).display().to_string();
+        let (id, http) = (id.to_string(), reserve_address());
+        let flags = [
+            ("--data-dir", dir.as_str()),
+            ("--id", &id),
+            ("--peers", &peers),
+            ("--listen", &listen),
+            ("--http", &http),
+        ];
+        self.change_command(&first, &name, &flags);
+        self.member(&name)?.restart()?;
+        Ok(listen)
     }
 }
 
-/// Runs `drigs lab stop`. A failure is only printed, because this is called from destructors.
-pub fn stop(program: impl AsRef<OsStr>, dir: &Path) {
-    let mut command = Command::new(&program);
-    match command.args(["lab", "stop", "--dir"]).arg(dir).stdin(Stdio::null()).output() {
-        Ok(output) if output.status.success() => {}
-        Ok(output) => eprintln!("the lab in {} did not stop:\n{}", dir.display(), text(&output)),
-        Err(error) => eprintln!("cannot run {}: {error}", program.as_ref().display()),
+impl Drop for Detached {
+    fn drop(&mut self) {
+        // `drigs lab stop` does not know the restarted processes.
+        self.members.retain(|_, member| !member.is_child());
+        let mut command = Command::new(&self.program);
+        match command.args(["lab", "stop", "--dir"]).arg(&self.dir).stdin(Stdio::null()).output() {
+            Ok(output) if output.status.success() => {}
+            Ok(output) => eprintln!("{} did not stop:\n{}", self.dir.display(), text(&output)),
+            Err(error) => eprintln!("cannot run {}: {error}", self.program.display()),
+        }
     }
 }
 
-fn read_pids(dir: &Path) -> anyhow::Result<serde_json::Value> {
-    let json = fs::read_to_string(dir.join("pids.json")).context("the lab left no pids.json")?;
-    serde_json::from_str(&json).context("pids.json is damaged")
+/// Returns a controller's name among the [`Detached::members`].
+pub fn controller(id: u64) -> String {
+    format!("controller-{id}")
 }

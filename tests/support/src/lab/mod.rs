@@ -1,9 +1,9 @@
 //! A test cluster of real processes (`drigs lab --detach`), with functions to kill and restart them.
 
 pub mod detached;
+pub mod member;
 
 use std::{
-    collections::BTreeMap,
     env, fmt, fs,
     path::{Path, PathBuf},
     process::{Child, Command, Output, Stdio},
@@ -23,10 +23,9 @@ use drigs_core::{
 };
 use tempfile::TempDir;
 
-use self::detached::{Access, Pids};
+use self::detached::{Access, Detached};
 use crate::{
-    ports::reserve_address,
-    process::{alive, argv, signal, text},
+    process::{alive, text},
     wait::{TIMEOUT, try_wait_until, wait_until},
 };
 
@@ -35,16 +34,13 @@ const ELECTION: [(&str, &str); 2] = [("DRIGS_ELECTION_MIN", "700ms"), ("DRIGS_EL
 
 /// A running cluster in a temporary directory. Dropping it stops its processes and jobs.
 pub struct Lab {
+    /// Dropped before its directory.
+    processes: Detached,
     pub dir: TempDir,
     pub client: Client,
     pub controllers: String,
     pub token: String,
-    env: Vec<(String, String)>,
-    /// The command line of each process, by name, for restarts.
-    commands: BTreeMap<String, Vec<String>>,
     runtime: tokio::runtime::Runtime,
-    /// Processes that the test itself started.
-    restarted: BTreeMap<String, Child>,
 }
 
 impl Lab {
@@ -58,23 +54,13 @@ impl Lab {
         let is_unset = |(name, _): &(&str, &str)| env.iter().all(|(other, _)| other != name);
         let env: Vec<_> = ELECTION.into_iter().filter(is_unset).chain(env.to_vec()).collect();
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let lab_dir = dir.path().join("lab");
-        let output = Command::new(program())
-            .args(["lab", "--detach", "--dir"])
-            .arg(&lab_dir)
-            .args(flags)
-            .envs(env.iter().copied())
-            .stdin(Stdio::null())
-            .output()
-            .expect("drigs starts");
-        let own = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-        let own: Vec<(String, String)> = own.collect();
-        assert!(output.status.success(), "the lab did not start:\n{}", text(&output));
-        let Access { controllers, token } = Access::read(&lab_dir).expect("the lab has started");
+        let processes =
+            Detached::start(program(), dir.path().join("lab"), flags, &env).expect("a lab");
+        let Access { controllers, token } = processes.access().expect("the lab has started");
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         let client = {
             let _guard = runtime.enter();
-            let ca = own.iter().find(|(name, _)| name == "DRIGS_TLS_CA");
+            let ca = processes.env.iter().find(|(name, _)| name == "DRIGS_TLS_CA");
             let tls = ca.map(|(_, file)| Tls::for_client(file.into()).expect("a certificate"));
             let config = ClientConfig {
                 controllers: controllers.split(',').map(str::to_owned).collect(),
@@ -83,19 +69,7 @@ impl Lab {
             };
             Client::over(tls.into(), config).expect("valid controller addresses")
         };
-        let mut lab = Lab {
-            dir,
-            client,
-            controllers,
-            token,
-            env: own,
-            commands: BTreeMap::new(),
-            runtime,
-            restarted: BTreeMap::new(),
-        };
-        for (name, pid) in lab.recorded_pids() {
-            lab.commands.insert(name, command_line(pid));
-        }
+        let lab = Lab { processes, dir, client, controllers, token, runtime };
         if flags.contains(&"--fake-nvml") {
             lab.wait_for_gpu_readings();
         }
@@ -117,93 +91,37 @@ impl Lab {
         self.dir.path().join("lab")
     }
 
-    fn recorded_pids(&self) -> BTreeMap<String, u32> {
-        let pids = Pids::read(&self.lab_dir()).expect("the lab has started");
-        let controllers =
-            pids.controllers.into_iter().map(|(id, pid)| (format!("controller-{id}"), pid));
-        controllers.chain(pids.workers).collect()
-    }
-
     /// Returns the current pid of the process `name`, whether the lab or the test started it.
     pub fn pid(&self, name: &str) -> u32 {
-        match self.restarted.get(name) {
-            Some(child) => child.id(),
-            None => self.recorded_pids()[name],
-        }
+        self.processes.members[name].pid()
     }
 
     pub fn kill(&mut self, name: &str) {
-        let pid = self.pid(name);
-        signal(pid, "KILL");
-        if let Some(mut child) = self.restarted.remove(name) {
-            child.wait().expect("a child process");
-        }
-        wait_until("the process has exited", || !alive(pid));
-    }
-
-    /// Kills a process that the lab started, and that may be exiting by itself.
-    pub fn kill_if_alive(&mut self, name: &str) {
-        let pid = self.pid(name);
-        Command::new("kill").args(["-KILL", &pid.to_string()]).output().expect("kill starts");
-        wait_until("the process has exited", || !alive(pid));
+        self.processes.member(name).expect("a known name").kill();
+        wait_until("the process has exited", || !alive(self.pid(name)));
     }
 
     /// Restarts a killed process with its recorded command line.
     pub fn restart(&mut self, name: &str) {
-        let child = self.spawn(name, &[]);
-        self.restarted.insert(name.to_owned(), child);
+        self.processes.member(name).and_then(|it| it.restart()).expect("the program starts");
     }
 
     /// Spawns the command line of `name` with additional flags.
     pub fn spawn(&self, name: &str, more: &[&str]) -> Child {
-        let command = &self.commands[name];
-        let log = fs::File::options()
-            .append(true)
-            .create(true)
-            .open(self.lab_dir().join(format!("{name}.log")))
-            .expect("the log opens");
-        Command::new(&command[0])
-            .args(&command[1..])
-            .args(more)
-            .envs(self.env.iter().cloned())
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("the log is shared"))
-            .stderr(log)
-            .spawn()
-            .expect("the program starts")
+        self.processes.members[name].spawn(more).expect("the program starts")
     }
 
     /// Starts another controller with an empty data directory, and returns its address once it listens.
     pub fn start_controller(&mut self, id: u64) -> String {
-        let listen = reserve_address();
-        let name = format!("controller-{id}");
-        let dir = self.lab_dir().join(&name).display().to_string();
-        let members = self.flag("controller-1", "--peers");
-        let peers = format!("{members},{id}={listen}");
-        let (number, http) = (id.to_string(), reserve_address());
-        let flags = [
-            ("--data-dir", dir.as_str()),
-            ("--id", &number),
-            ("--peers", &peers),
-            ("--listen", &listen),
-            ("--http", &http),
-        ];
-        self.change_command("controller-1", &name, &flags);
-        self.restart(&name);
+        let listen = self.processes.start_controller(id).expect("the program starts");
+        let name = detached::controller(id);
         wait_until("the new controller listens", || self.log(&name).contains("controller started"));
         listen
     }
 
-    /// Records the command line of `template`, with `flags` replaced or added, as that of `name`.
+    /// See [`Detached::change_command`].
     pub fn change_command(&mut self, template: &str, name: &str, flags: &[(&str, &str)]) {
-        let mut command = self.commands[template].clone();
-        for (flag, value) in flags {
-            match command.iter().position(|word| word == flag) {
-                Some(index) => command[index + 1] = (*value).to_owned(),
-                None => command.extend([(*flag).to_owned(), (*value).to_owned()]),
-            }
-        }
-        self.commands.insert(name.to_owned(), command);
+        self.processes.change_command(template, name, flags);
     }
 
     /// Returns the `--listen` address of the process `name`.
@@ -213,13 +131,12 @@ impl Lab {
 
     /// Returns the value of `flag` in the command line of the process `name`.
     pub fn flag(&self, name: &str, flag: &str) -> String {
-        let mut words = self.commands[name].iter().skip_while(|word| *word != flag);
-        words.nth(1).unwrap_or_else(|| panic!("{name} has {flag}")).clone()
+        self.processes.members[name].flag(flag).expect("a known flag").to_owned()
     }
 
     /// Returns the log of the process `name`.
     pub fn log(&self, name: &str) -> String {
-        fs::read_to_string(self.lab_dir().join(format!("{name}.log"))).unwrap_or_default()
+        fs::read_to_string(self.processes.log(name)).unwrap_or_default()
     }
 
     /// Runs `drigs`, which must succeed, and returns what it prints.
@@ -241,7 +158,7 @@ impl Lab {
 
     /// Returns the command line of the process `name`.
     pub fn command(&self, name: &str) -> Vec<String> {
-        self.commands[name].clone()
+        self.processes.members[name].argv.clone()
     }
 
     pub fn wait<T>(&self, future: impl Future<Output = T>) -> T {
@@ -326,7 +243,7 @@ impl Lab {
         let mut command = Command::new(program());
         command
             .args(arguments)
-            .envs(self.env.iter().cloned())
+            .envs(self.processes.env.iter().cloned())
             .env("DRIGS_CONTROLLERS", &self.controllers)
             .env("DRIGS_TOKEN", &self.token)
             .stdin(Stdio::null());
@@ -337,17 +254,6 @@ impl Lab {
 impl fmt::Debug for Lab {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("Lab").field("dir", &self.dir).finish_non_exhaustive()
-    }
-}
-
-impl Drop for Lab {
-    fn drop(&mut self) {
-        for (_, mut child) in std::mem::take(&mut self.restarted) {
-            // The process may have exited already.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-        detached::stop(program(), &self.lab_dir());
     }
 }
 
@@ -373,10 +279,4 @@ pub fn program() -> PathBuf {
     }
     let test = env::current_exe().expect("/proc is mounted");
     test.parent().expect("a file has a directory").with_file_name("drigs")
-}
-
-fn command_line(pid: u32) -> Vec<String> {
-    let words = argv(pid);
-    assert!(!words.is_empty(), "process {pid} is gone");
-    words.iter().map(|word| word.to_string_lossy().into_owned()).collect()
 }

@@ -11,19 +11,25 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use rustix::process::{Pid, Signal, kill_process};
-use test_support::{process::argv, wait::try_wait_until_async};
 
-/// Time allowed for a process to exit.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::{
+    process::{alive, argv},
+    wait::{TIMEOUT, try_wait_until_async},
+};
+
 /// The unit of CPU times in `/proc`, which is the same on all common architectures.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 
+/// A process of a cluster. Dropping it kills the process.
 #[derive(Debug)]
 pub struct Member {
     pid: u32,
-    argv: Vec<OsString>,
+    /// The command line of the next start.
+    pub argv: Vec<String>,
+    env: Vec<(String, String)>,
     log: PathBuf,
-    /// Set if the benchmark started the process and must reap it.
+    /// The command line of a process that another program started. It reveals a reused pid.
+    adopted: Option<Vec<OsString>>,
     child: Option<Child>,
 }
 
@@ -49,45 +55,61 @@ impl Memory {
 }
 
 impl Member {
-    /// Takes control of a process that another program started.
-    pub fn adopt(pid: u32, log: PathBuf) -> anyhow::Result<Member> {
-        let argv = argv(pid);
-        ensure!(!argv.is_empty(), "process {pid} is gone");
-        Ok(Member { pid, argv, log, child: None })
+    /// Describes a process without starting it.
+    pub fn new(argv: Vec<String>, env: &[(String, String)], log: PathBuf) -> Member {
+        Member { pid: 0, argv, env: env.to_vec(), log, adopted: None, child: None }
     }
 
-    pub fn start(argv: Vec<OsString>, log: PathBuf) -> anyhow::Result<Member> {
-        let mut member = Member { pid: 0, argv, log, child: None };
+    /// Takes control of a process that another program started.
+    pub fn adopt(pid: u32, env: &[(String, String)], log: PathBuf) -> anyhow::Result<Member> {
+        let argv = argv(pid);
+        ensure!(!argv.is_empty(), "process {pid} is gone");
+        let mut member = Member::new(words(&argv), env, log);
+        (member.pid, member.adopted) = (pid, Some(argv));
+        Ok(member)
+    }
+
+    pub fn start(argv: &[OsString], log: PathBuf) -> anyhow::Result<Member> {
+        let mut member = Member::new(words(argv), &[], log);
         member.restart()?;
         Ok(member)
     }
 
-    /// Restarts the exited process with the same command line.
+    /// Starts the process, which must not be running.
     pub fn restart(&mut self) -> anyhow::Result<()> {
         ensure!(!self.is_alive(), "process {} still runs", self.pid);
+        self.reap();
+        let child = self.spawn(&[])?;
+        (self.pid, self.child) = (child.id(), Some(child));
+        Ok(())
+    }
+
+    /// Starts a copy with additional flags, which the caller must end.
+    pub fn spawn(&self, more: &[&str]) -> anyhow::Result<Child> {
         let log = File::options()
             .create(true)
             .append(true)
             .open(&self.log)
             .with_context(|| format!("cannot write {}", self.log.display()))?;
         let (program, arguments) = self.argv.split_first().context("the command line is empty")?;
-        let child = Command::new(program)
+        Command::new(program)
             .args(arguments)
+            .args(more)
             .env_remove("DRIGS_TOKEN")
+            .envs(self.env.iter().cloned())
             .stdin(Stdio::null())
             .stdout(log.try_clone().context("cannot share the log file")?)
             .stderr(log)
-            // Ctrl-C must reach only the benchmark, which then stops its processes.
+            // Ctrl-C must reach only a benchmark, which then stops its processes.
             .process_group(0)
             .spawn()
-            .with_context(|| format!("cannot start {}", program.display()))?;
-        self.pid = child.id();
-        self.child = Some(child);
-        Ok(())
+            .with_context(|| format!("cannot start {program}"))
     }
 
-    pub fn argv(&self) -> &[OsString] {
-        &self.argv
+    /// Returns the value of a flag on the command line.
+    pub fn flag(&self, flag: &str) -> anyhow::Result<&str> {
+        let value = self.argv.iter().skip_while(|word| *word != flag).nth(1);
+        Ok(value.with_context(|| format!("{:?} has no {flag}", self.argv))?)
     }
 
     pub fn pid(&self) -> u32 {
@@ -96,7 +118,8 @@ impl Member {
 
     /// Returns whether the process is running. A zombie or a reused pid does not count.
     pub fn is_alive(&self) -> bool {
-        self.pid != 0 && argv(self.pid) == self.argv
+        self.child.is_some() && alive(self.pid)
+            || self.adopted.as_ref().is_some_and(|it| *it == argv(self.pid))
     }
 
     pub fn signal(&self, signal: Signal) {
@@ -110,7 +133,7 @@ impl Member {
 
     pub async fn wait_until_gone(&mut self) -> anyhow::Result<()> {
         let what = format!("process {} exits", self.pid);
-        try_wait_until_async(&what, EXIT_TIMEOUT, async || !self.is_alive()).await?;
+        try_wait_until_async(&what, TIMEOUT, async || !alive(self.pid)).await?;
         self.reap();
         Ok(())
     }
@@ -122,10 +145,15 @@ impl Member {
     }
 
     fn reap(&mut self) {
+        self.adopted = None;
         if let Some(mut child) = self.child.take() {
             // The process has exited or been killed, so the wait is short.
             let _ = child.wait();
         }
+    }
+
+    pub fn is_child(&self) -> bool {
+        self.child.is_some()
     }
 
     pub fn memory(&self) -> anyhow::Result<Memory> {
@@ -141,4 +169,14 @@ impl Member {
         let ticks: Result<u32, _> = rest.split(' ').skip(11).take(2).map(str::parse::<u32>).sum();
         Ok(CLOCK_TICK * ticks?)
     }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+fn words(argv: &[OsString]) -> Vec<String> {
+    argv.iter().map(|word| word.to_string_lossy().into_owned()).collect()
 }
