@@ -165,6 +165,11 @@ class Files(ClusterTest):
         self.assertEqual(self.drigs("run", "--files", "logs", "--", "ls", "logs").stdout, "a\n")
         self.assertIn("repeat the flag: --files logs", self.error("submit", "--files", "main.py", "logs", "--", "true"))
 
+    def test_a_small_upload_keeps_its_venv_and_its_links_to_the_outside_as_released(self):
+        subprocess.run(["/usr/bin/python3", "-m", "venv", "--without-pip", self.dir / "env"], check=True)
+        (self.dir / "env/.gitignore").unlink(missing_ok=True)
+        self.assertEqual(self.drigs("run", "--files", ".", "--", "env/bin/python", "-c", "print(7)").stdout, "7\n")
+
     def test_a_copy_says_when_it_waits_for_the_worker(self):
         job, agent = self.start("touch out", "-l", "worker=worker-1"), self.cluster.workers[0].process
         self.assertIn("takes no patterns", self.error("cp", f"{job}:*.pt", "."))

@@ -137,6 +137,15 @@ class Handovers(OverlapTest):
         self.assertLess(self.received_for(["cancel", other], job), 0.05 * SIZE)
         self.assertEqual(self.got(job), [f"x {SIZE}"])
 
+    def test_a_job_that_handed_over_runs_once_after_a_crash_of_the_leader_or_the_agent(self):
+        for daemon in self.cluster.controllers[0], self.worker:
+            with slow_link(self.worker):
+                job, other = self.cold_job(), self.occupy()
+                daemon.kill()
+            daemon.start()
+            self.cluster.drigs("cancel", other)
+            self.assertEqual(self.got(job), [f"x {SIZE}"])
+
     def test_the_download_ends_with_its_job(self):
         with slow_link(self.worker):
             job = self.cold_job()

@@ -105,7 +105,7 @@ mod tests {
         for number in 0..10_000_u32 {
             limiter.charge(network(Some(IpAddr::from(number.to_be_bytes()))), now);
         }
-        assert_eq!(limiter.lock().len(), MAX_CALLERS);
+        assert_eq!(limiter.refilled_at.lock().len(), MAX_CALLERS);
         assert!(limiter.is_limited(&guesser, now), "the heaviest caller must not be evicted");
     }
 }

@@ -66,7 +66,7 @@ impl Recorder {
                 let prepared = dir.attempt(*attempt).prepared();
                 Recording::new(prepared.map_or_else(|_| BootTime::now(), |it| it.prepared_at))
             });
-            recorder.entries.lock().insert(*attempt, Entry::new(launch, recording));
+            recorder.entries.0.lock().insert(*attempt, Entry::new(launch, recording));
             match state {
                 FoundState::Running { shim, .. } => recorder.on_start(*attempt, *shim),
                 FoundState::Ended(exit) => recorder.on_exit(*attempt, exit),
@@ -79,7 +79,7 @@ impl Recorder {
     /// Starts recording metrics for an attempt that is about to be launched.
     pub fn insert(&self, launch: &Launch) {
         let entry = Entry::new(launch, Recording::new(BootTime::now()));
-        self.entries.lock().insert(launch.attempt, entry);
+        self.entries.0.lock().insert(launch.attempt, entry);
     }
 
     pub fn on_start(&self, attempt: AttemptId, shim: Process) {
@@ -112,7 +112,7 @@ impl Recorder {
 
     /// Makes the worker's next heartbeat carry the metrics of all running attempts, because a new leader has none.
     pub fn begin_session(&self) {
-        self.entries.lock().values_mut().for_each(|entry| entry.reported = None);
+        self.entries.0.lock().values_mut().for_each(|entry| entry.reported = None);
     }
 
     /// Returns the metrics that are due to be sent to the leader: those of attempts with a new sample or no recent update.
@@ -127,12 +127,12 @@ impl Recorder {
             entry.reported = Some((now, samples));
             Some((*attempt, entry.recording.to_metrics()))
         };
-        self.entries.lock().iter_mut().filter_map(update).collect()
+        self.entries.0.lock().iter_mut().filter_map(update).collect()
     }
 
     /// Stops recording an attempt's metrics, and returns them if there are any.
     pub fn remove(&self, attempt: AttemptId) -> Option<Box<Metrics>> {
-        let metrics = self.entries.lock().remove(&attempt)?.recording.to_metrics();
+        let metrics = self.entries.0.lock().remove(&attempt)?.recording.to_metrics();
         (metrics != Metrics::default()).then(|| Box::new(metrics))
     }
 }

@@ -96,7 +96,8 @@ impl Balancer {
             let this = self.clone();
             tokio::spawn(async move {
                 let location = this.probe(&address, Scope::Attempt { worker, attempt }).await;
-                this.lock()
+                this.controllers
+                    .lock()
                     .entry(address)
                     .and_modify(|it| (it.location, it.latency) = (location, None));
             });
