@@ -96,7 +96,7 @@ enum Command {
     #[command(alias = "ps")]
     Jobs(jobs::JobsArgs),
     /// Show details of a job, task or worker
-    #[command(visible_alias = "describe")]
+    #[command(visible_alias = "describe", alias = "show")]
     Inspect(inspect::InspectArgs),
     /// Explain why a job is waiting or how it finished
     #[command(visible_alias = "diagnose")]

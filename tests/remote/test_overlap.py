@@ -1,6 +1,7 @@
 """A job's transfers overlap with other jobs' commands, and change no job's result."""
 
 import os
+import re
 import subprocess
 import uuid
 
@@ -145,6 +146,12 @@ class Handovers(OverlapTest):
             daemon.start()
             self.cluster.drigs("cancel", other)
             self.assertEqual(self.got(job), [f"x {SIZE}"])
+
+    def test_the_next_attempt_shows_the_progress_of_the_same_download(self):
+        with slow_link(self.worker):
+            job = self.cold_job()
+            self.finish(self.submit("--", "true"))
+            wait_for(lambda: self.explain(job), lambda: re.search(rf"(?s){job}\.0\.2.*downloading its data \([\d.]+[KM]", self.explain(job)))
 
     def test_the_download_ends_with_its_job(self):
         with slow_link(self.worker):

@@ -37,7 +37,9 @@ Examples:
   drigs results 12 --sort loss
   drigs results 12 13 --sort accuracy --reverse -o csv
 
-A task reports results by writing a JSON object to the file $DRIGS_RESULTS_FILE.";
+A task reports results by writing a JSON object to the file $DRIGS_RESULTS_FILE:
+  drigs submit --project --sweep lr=0.1,0.01 -- \\
+    sh -c 'python train.py --lr $lr && cp metrics.json $DRIGS_RESULTS_FILE'";
 
 /// A column of parameters or of results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -104,7 +106,7 @@ fn warn(tasks: &[TaskView], keys: &[Key<'_>], screen: &mut Screen<'_>) {
     }
     match errors.count() {
         0 if !keys.iter().any(|key| matches!(key, Key::Result(_))) => screen.note(
-            "no task has results yet; they are read from $DRIGS_RESULTS_FILE when a task ends",
+            "no task has results yet; they are read from $DRIGS_RESULTS_FILE when a task ends; see `drigs results -h`",
         ),
         count if count > MAX_WARNINGS => {
             let tasks = counted(count, "task");

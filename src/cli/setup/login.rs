@@ -2,7 +2,7 @@
 //! client configuration.
 
 use std::{
-    fmt::{self, Write as _},
+    fmt::Write as _,
     fs,
     io::{self, Write as _},
     path::{Path, PathBuf},

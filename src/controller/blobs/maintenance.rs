@@ -109,7 +109,7 @@ impl Maintenance {
     pub async fn status(&self) -> StorageStatus {
         let node = &self.node;
         let (controller, location) = (node.peers.id(), node.config.location.clone());
-        let mut status = StorageStatus { controller, location, ..lock(&self.report).clone() };
+        let mut status = StorageStatus { controller, location, ..self.report.lock().clone() };
         let measuring = async {
             let is_primary = node.config.bucket.is_none() || node.peers.own_term().is_ok();
             let repository = if is_primary { node.primary().await? } else { node.disk().await? };

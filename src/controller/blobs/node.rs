@@ -94,7 +94,7 @@ impl Node {
     /// Drops the in-memory index of the S3 bucket if the leadership term in which it was built has ended.
     pub fn close_bucket(&self) {
         let term = self.peers.own_term().ok();
-        self.bucket.lock().take_if(|(opened_in, _)| Some(*opened_in) != term);
+        self.bucket.0.lock().take_if(|(opened_in, _)| Some(*opened_in) != term);
     }
 
     pub async fn hold(

@@ -78,7 +78,7 @@ impl LogBroker {
 impl Drop for PendingStream<'_> {
     fn drop(&mut self) {
         // A stream that the worker has opened was already removed.
-        self.broker.lock().remove(&self.stream);
+        self.broker.waiting.lock().remove(&self.stream);
     }
 }
 

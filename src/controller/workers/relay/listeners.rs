@@ -133,7 +133,7 @@ impl Registry {
 impl Drop for Subscription {
     fn drop(&mut self) {
         self.offers.close();
-        let mut registry = self.listeners.lock();
+        let mut registry = self.listeners.0.lock();
         let Some(connections) = registry.workers.get_mut(&self.worker) else { return };
         connections.retain(|connection| !connection.is_closed());
         if connections.is_empty() {
@@ -144,6 +144,6 @@ impl Drop for Subscription {
 
 impl Drop for PendingOffer<'_> {
     fn drop(&mut self) {
-        self.listeners.lock().pending.remove(&self.id);
+        self.listeners.0.lock().pending.remove(&self.id);
     }
 }
