@@ -45,6 +45,8 @@ const UPLOAD_RETRY: Duration = Duration::from_secs(1800);
 /// How long the uploads of a cancelled or preempted job are retried while the cluster's file store fails. It is short, because
 /// other jobs are waiting for the resources.
 const STOPPING_RETRY: Duration = Duration::from_secs(30);
+/// A preparation usually arrives as a job starts, and would slow that job's setup while its GPUs wait.
+const PREPARATION_DELAY: Duration = Duration::from_secs(1);
 
 /// The running downloads and uploads of all attempts on this worker. Dropping this value cancels them.
 pub struct Transfers {
@@ -138,6 +140,9 @@ impl Transfers {
             Download { assignment, account, dir, client, cache, fills, checkpoint_budget };
         let download = Box::pin(download.run());
         let task = self.tasks.spawn(async move {
+            if attempt.is_preparation() {
+                tokio::time::sleep(PREPARATION_DELAY).await;
+            }
             let _turn = if uses_cache { Some(turn.lock().await) } else { None };
             let staged = download.await.map(Box::new);
             Some((attempt, staged.map_or_else(Event::DownloadFailed, Event::Downloaded)))
