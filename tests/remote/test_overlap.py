@@ -130,10 +130,11 @@ class Handovers(OverlapTest):
         with slow_link(self.worker):
             job = self.cold_job()
             begun = wait_for("the download", self.partial)
+            dependent = self.submit("-d", f"afterany:{job}", "--", "true")
             self.finish(self.submit("--", "true"))
             other = self.occupy()
             self.assertIn("other jobs got its GPUs", self.cluster.drigs("events", "--job", job).stdout)
-            self.assertEqual((self.status(job), self.partial()), ("QUEUED", begun))
+            self.assertEqual((self.status(job), self.status(dependent), self.partial()), ("QUEUED", "PENDING", begun))
         self.preparation(job)
         self.assertLess(self.received_for(["cancel", other], job), 0.05 * SIZE)
         self.assertEqual(self.got(job), [f"x {SIZE}"])
@@ -151,7 +152,8 @@ class Handovers(OverlapTest):
         with slow_link(self.worker):
             job = self.cold_job()
             self.finish(self.submit("--", "true"))
-            wait_for(lambda: self.explain(job), lambda: re.search(rf"(?s){job}\.0\.2.*downloading its data \([\d.]+[KM]", self.explain(job)))
+            progress = rf"(?s){job}\.0\.2.*downloading its data \([\d.]+[KM]"
+            wait_for(lambda: self.explain(job), lambda: re.search(progress, self.explain(job)))
 
     def test_the_download_ends_with_its_job(self):
         with slow_link(self.worker):
