@@ -29,8 +29,8 @@ const SHORT_GROUPS: &[(&str, &str)] = &[
 /// The flags that `-h` shows, for the commands whose own flags do not fit one screen.
 #[rustfmt::skip]
 const COMMON_FLAGS: &[(&str, &str)] = &[
-    ("run", "project with gpus cpus-per-task mem time job-name env sweep dataset artifacts label retry dry-run"),
-    ("submit", "project with gpus cpus-per-task mem time job-name env sweep dataset artifacts label retry wait"),
+    ("run", "project with gpus cpus-per-task mem time job-name env sweep artifacts label retry dry-run"),
+    ("submit", "project with gpus cpus-per-task mem time job-name env sweep artifacts label retry wait"),
     ("rerun", "project gpus cpus-per-task mem time job-name env sweep wait dry-run"),
     ("shell", "project with gpus cpus-per-task mem time dataset container idle-timeout"),
     ("update", "time priority queue gpus cpus-per-task mem max-running dependency"),
