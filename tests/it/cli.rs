@@ -453,8 +453,11 @@ fn a_lab_is_started_once_and_stopped_by_name() {
     );
     assert!(lab.run_ok(&["lab", "start", "--dir", &lab_dir]).starts_with("Restarted worker-1"));
     lab.run_ok(&["lab", "status", "--dir", &lab_dir]);
-    let pids: Vec<u32> =
-        ["controller-1", "controller-2", "controller-3", "worker-1"].map(|it| lab.pid(it)).into();
+    // The harness does not know the processes that `drigs lab start` started.
+    let pids = fs::read(format!("{lab_dir}/pids.json")).unwrap();
+    let pids: Value = serde_json::from_slice(&pids).unwrap();
+    let pids = ["/controllers/1", "/controllers/2", "/controllers/3", "/workers/worker-1"]
+        .map(|it| u32::try_from(pids.pointer(it).unwrap().as_u64().unwrap()).unwrap());
     let second = lab.drigs(&["lab", "--detach", "--dir", &lab_dir]);
     assert_eq!(second.status.code(), Some(1));
     for word in ["a local test cluster is already running in", "drigs lab stop --dir"] {
