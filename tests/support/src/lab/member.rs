@@ -28,7 +28,7 @@ pub struct Member {
     pub argv: Vec<String>,
     env: Vec<(String, String)>,
     log: PathBuf,
-    /// The command line of a process that another program started. It reveals a reused pid.
+    /// The command line of a process that another program started, kept to detect pid reuse.
     adopted: Option<Vec<OsString>>,
     child: Option<Child>,
 }
@@ -84,7 +84,7 @@ impl Member {
         Ok(())
     }
 
-    /// Starts a copy with additional flags, which the caller must end.
+    /// Starts another process with this command line and `more` flags. The caller must stop it.
     pub fn spawn(&self, more: &[&str]) -> anyhow::Result<Child> {
         let log = File::options()
             .create(true)

@@ -34,7 +34,7 @@ const ELECTION: [(&str, &str); 2] = [("DRIGS_ELECTION_MIN", "700ms"), ("DRIGS_EL
 
 /// A running cluster in a temporary directory. Dropping it stops its processes and jobs.
 pub struct Lab {
-    /// Dropped before its directory.
+    /// Declared before `dir`, so that the processes stop before their directory is deleted.
     processes: Detached,
     pub dir: TempDir,
     pub client: Client,
