@@ -18,8 +18,16 @@ TICKER = """(while [ ! -e "$0/stop" ]; do echo "$DRIGS_ATTEMPT $DRIGS_WORKER_ID"
 
 
 class FailoverTest(unittest.TestCase):
+    """Each test starts its own cluster. A failure prints the end of the daemons' logs."""
+
+    def run(self, result):
+        before = len(result.failures) + len(result.errors)
+        self.has_failed = lambda: len(result.failures) + len(result.errors) > before
+        return super().run(result)
+
     def start(self, workers=2, **options):
         self.cluster = self.enterContext(Cluster(workers=workers, controller_args=["--lease", "8s"], **options))
+        self.addCleanup(lambda: self.has_failed() and self.cluster.print_logs(40))
         if self.cluster.controllers:
             self.set_failover()
         self.shared = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="drigs-failover-")))

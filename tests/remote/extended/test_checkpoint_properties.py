@@ -85,6 +85,9 @@ class CheckpointProperties(ClusterTest):
                     self.assertGreaterEqual(version, known[job], case)
                     known[job] = version
             print(f"attempt {attempt}: all stored after {time.monotonic() - began:.0f} s; then {kill}", flush=True)
+            # The first snapshot lacks an artifact that was open at that moment.
+            for job in self.cases:
+                wait_for(f"the artifact of job {job}", lambda job=job: self.stored(job, ".drigs-artifacts", "--checkpoint"), 2 * BOUND, 3)
             time.sleep(rng.uniform(0, 7))
             self.interrupt(kill, pids, rng)
         for job, case in self.cases.items():
