@@ -43,6 +43,15 @@ class Disks(MachinesTest):
         ann.wait_for_state(waiting, "COMPLETED")
         self.assertEqual(a.log.read_text().count("controller started"), 1)
 
+    def test_the_disk_is_watched_during_a_slow_eviction(self):
+        # Opening this lock blocks every eviction.
+        self.a.shell("cd /var/lib/drigs/worker; mkdir -p caches; mkfifo caches/slow.d.lock; mkdir caches/slow.d")
+        script = "echo started; while [ $DRIGS_ATTEMPT = 1 ]; do head -c 8K /dev/zero >>~/log; sleep 0.2; done"
+        careful = self.ann.submit("--", "sh", "-ec", script)
+        self.ann.wait_for_output(careful, "started")
+        self.stopped(careless.fill_unnamed("~"))
+        self.ann.wait_for_state(careful, "COMPLETED")
+
     def test_output_does_not_take_the_blocks_that_are_kept_for_root(self):
         self.a.drigs("settings", "set", "--protection", "false")
         script = "cat /dev/zero >full; before=$(stat -fc %f .); yes | head -c 30M; [ $(stat -fc %f .) -gt $((before - 256)) ]; exit"

@@ -1,8 +1,9 @@
 //! Keeps jobs from taking the last space or inodes of the file systems that they share.
 //!
 //! As a file system runs [low](crate::system::space::Space::minimum), the worker evicts caches, then takes only cleanup jobs, and then
-//! stops the largest writer. A thread does all of that, because measuring and deleting can take minutes.
+//! stops the largest writer. Measuring and deleting can take minutes, so each has a thread.
 
+mod evictor;
 mod gauge;
 mod monitor;
 mod places;
@@ -12,7 +13,7 @@ use std::{
     io,
     path::PathBuf,
     sync::{Arc, mpsc},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
@@ -43,6 +44,9 @@ pub enum Event {
 
 /// After this time without an answer, a failure counts as the job's own.
 const JUDGE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Work that brought no change is repeated after this time, plus [`PAUSE_FACTOR`] times as long as it took.
+const MIN_PAUSE: Duration = Duration::from_secs(2);
+const PAUSE_FACTOR: u32 = 20;
 
 impl Pressure {
     pub fn start(config: Arc<Config>, dir: DataDir, chunks: Arc<Cache>) -> io::Result<Pressure> {
@@ -50,7 +54,8 @@ impl Pressure {
         let ((requests, inbox), (publish, status)) =
             (mpsc::channel(), watch::channel(Status::default()));
         let (stop, stops) = tokio::sync::mpsc::channel(1);
-        let monitor = Monitor::new(config, dir, chunks, &watched, publish, stop);
+        let evictor = evictor::Evictor::start(config.clone(), dir.clone(), chunks)?;
+        let monitor = Monitor::new(config, dir, evictor, &watched, publish, stop);
         std::thread::Builder::new()
             .name(String::from("disk-pressure"))
             .spawn(move || monitor.run(&inbox))?;
@@ -89,7 +94,7 @@ impl Pressure {
         let ran_for = outcome.ran_for.unwrap_or_default().to_duration();
         let _ = self.requests.send(Request::Judge {
             attempt,
-            failed_at: std::time::Instant::now(),
+            failed_at: Instant::now(),
             ran_for,
             reply,
         });
@@ -113,4 +118,8 @@ impl Pressure {
             else => std::future::pending().await,
         }
     }
+}
+
+fn after_pause(began: Instant) -> Instant {
+    Instant::now() + MIN_PAUSE + PAUSE_FACTOR * began.elapsed()
 }

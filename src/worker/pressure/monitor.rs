@@ -16,14 +16,14 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{info, warn};
 
 use super::{
+    MIN_PAUSE, after_pause,
+    evictor::Evictor,
     gauge::{Gauge, Resource},
     survey::{Survey, Writer, account_name, uid_of},
 };
 use crate::{
-    attempt_dir::{self, DataDir},
+    attempt_dir::DataDir,
     config::Config,
-    project,
-    staging::Cache,
     system::{clock::CLOCK_TICK, space::Space},
 };
 use drigs_core::model::{AttemptId, JobSpec, Problem, ProblemKind};
@@ -49,9 +49,8 @@ pub struct Status {
 pub struct Monitor {
     config: Arc<Config>,
     dir: DataDir,
-    chunks: Arc<Cache>,
+    evictor: Evictor,
     watches: Vec<Watch>,
-    next_eviction: Instant,
     /// Files whose space and inodes let a cleanup job start on a full disk.
     reserve: Vec<File>,
     status: watch::Sender<Status>,
@@ -75,9 +74,6 @@ struct Watch {
 }
 
 const INTERVAL: Duration = Duration::from_millis(250);
-/// Work that brought no change is repeated after this time, plus [`PAUSE_FACTOR`] times as long as it took.
-const MIN_PAUSE: Duration = Duration::from_secs(2);
-const PAUSE_FACTOR: u32 = 20;
 /// How long a job can take to exit after a failed write.
 const EXCUSED_FOR: Duration = Duration::from_secs(60);
 /// A failure is judged in this many checks, because an eviction can hide for a moment that a job is filling the disk.
@@ -85,8 +81,6 @@ const JUDGE_CHECKS: u32 = 12;
 
 /// The longest period of a file system that is not low.
 const MAX_PERIOD: Duration = Duration::from_secs(10);
-/// How long a busy worker's data directory stays low before results that were not uploaded are evicted.
-const KEEP_RESULTS_FOR: Duration = Duration::from_secs(600);
 const RESERVE_FILES: usize = 24;
 const MAX_RESERVE_FILE_BYTES: u64 = 512 << 10;
 
@@ -94,7 +88,7 @@ impl Monitor {
     pub fn new(
         config: Arc<Config>,
         dir: DataDir,
-        chunks: Arc<Cache>,
+        evictor: Evictor,
         paths: &[PathBuf],
         status: watch::Sender<Status>,
         stop: mpsc::Sender<(AttemptId, String)>,
@@ -105,9 +99,8 @@ impl Monitor {
         Monitor {
             config,
             dir,
-            chunks,
+            evictor,
             watches: watches.collect(),
-            next_eviction: Instant::now(),
             reserve: Vec::new(),
             status,
             stop,
@@ -151,8 +144,10 @@ impl Monitor {
         let victims = Vec::from_iter(self.watches.iter_mut().map(|it| it.survey(&self.dir)));
         let has_victim = victims.iter().any(Option::is_some);
         let Ok(space) = Space::of(self.dir.root()) else { return };
-        if !space.shortfall().is_zero() && (has_victim || Instant::now() >= self.next_eviction) {
-            self.evict();
+        if !space.shortfall().is_zero() {
+            let low = self.watches.first().filter(|it| it.gauge.is_low());
+            let low_for = low.map(|it| unix_time().abs_diff(it.since)).unwrap_or_default();
+            self.evictor.request(low_for, has_victim);
         }
         for (watch, victim) in self.watches.iter_mut().zip(victims) {
             let Some(victim) = victim else { continue };
@@ -168,29 +163,6 @@ impl Monitor {
                 self.reserve.clear()
             }
             Ok(_) | Err(_) => {}
-        }
-    }
-
-    fn evict(&mut self) {
-        let began = Instant::now();
-        self.chunks.clear();
-        crate::staging::sweep_checkpoints(&self.dir);
-        if let Err(error) = attempt_dir::prune(&self.dir, &self.config.retention) {
-            warn!(%error, "cannot remove old job output");
-        }
-        project::cache::trim(&self.dir, self.config.cache_limits);
-        self.evict_kept_results();
-        self.next_eviction = after_pause(began);
-    }
-
-    /// Results that could not be uploaded give way to new work, but not to a job that is filling the disk.
-    fn evict_kept_results(&self) {
-        let needed = Space::of(self.dir.root()).map_or(0, |it| it.minimum.less(it.free).bytes);
-        let is_idle = || self.dir.attempts().read_dir().is_ok_and(|mut it| it.next().is_none());
-        let has_lasted =
-            |it: &Watch| it.gauge.is_low() && unix_time().abs_diff(it.since) > KEEP_RESULTS_FOR;
-        if needed > 0 && (is_idle() || self.watches.first().is_some_and(has_lasted)) {
-            attempt_dir::free_space(&self.dir, needed, 0);
         }
     }
 
@@ -334,10 +306,6 @@ impl Watch {
 
 fn counters(writers: &[Writer]) -> BTreeMap<AttemptId, u64> {
     writers.iter().map(|it| (it.launch.attempt, it.wrote())).collect()
-}
-
-fn after_pause(began: Instant) -> Instant {
-    Instant::now() + MIN_PAUSE + PAUSE_FACTOR * began.elapsed()
 }
 
 fn unix_time() -> Duration {
