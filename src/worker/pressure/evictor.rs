@@ -12,6 +12,9 @@ use crate::{config::Config, project, staging, system::space::Space};
 /// Dropping it ends the thread. An urgent request has a sender, which is dropped after the eviction.
 pub struct Evictor(mpsc::Sender<(Duration, Option<mpsc::Sender<()>>)>);
 
+/// Work that brought no change is repeated after this time, plus [`PAUSE_FACTOR`] times as long as it took.
+pub const MIN_PAUSE: Duration = Duration::from_secs(2);
+const PAUSE_FACTOR: u32 = 20;
 const MAX_WAIT: Duration = Duration::from_secs(5);
 /// How long a busy worker's data directory stays low before results that were not uploaded are evicted.
 const KEEP_RESULTS_FOR: Duration = Duration::from_secs(600);
@@ -30,7 +33,7 @@ impl Evictor {
                 if (urgent.is_some() || began >= next) && is_short() {
                     chunks.clear();
                     evict(&config, &dir, low_for);
-                    next = super::after_pause(began);
+                    next = after_pause(began);
                 }
             }
         })?;
@@ -57,4 +60,8 @@ fn evict(config: &Config, dir: &DataDir, low_for: Duration) {
     if needed > 0 && (is_idle() || low_for > KEEP_RESULTS_FOR) {
         attempt_dir::free_space(dir, needed, 0);
     }
+}
+
+pub fn after_pause(began: Instant) -> Instant {
+    Instant::now() + MIN_PAUSE + PAUSE_FACTOR * began.elapsed()
 }

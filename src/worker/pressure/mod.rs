@@ -44,9 +44,6 @@ pub enum Event {
 
 /// After this time without an answer, a failure counts as the job's own.
 const JUDGE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Work that brought no change is repeated after this time, plus [`PAUSE_FACTOR`] times as long as it took.
-const MIN_PAUSE: Duration = Duration::from_secs(2);
-const PAUSE_FACTOR: u32 = 20;
 
 impl Pressure {
     pub fn start(config: Arc<Config>, dir: DataDir, chunks: Arc<Cache>) -> io::Result<Pressure> {
@@ -118,8 +115,4 @@ impl Pressure {
             else => std::future::pending().await,
         }
     }
-}
-
-fn after_pause(began: Instant) -> Instant {
-    Instant::now() + MIN_PAUSE + PAUSE_FACTOR * began.elapsed()
 }

@@ -16,8 +16,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{info, warn};
 
 use super::{
-    MIN_PAUSE, after_pause,
-    evictor::Evictor,
+    evictor::{Evictor, MIN_PAUSE, after_pause},
     gauge::{Gauge, Resource},
     survey::{Survey, Writer, account_name, uid_of},
 };
