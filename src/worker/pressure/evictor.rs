@@ -9,10 +9,11 @@ use std::{
 use crate::attempt_dir::{self, DataDir};
 use crate::{config::Config, project, staging, system::space::Space};
 
-/// Dropping it ends the thread. An urgent request has a sender, which is dropped after the eviction.
+/// A handle to the eviction thread, which ends when this is dropped. A request has the time for which the disk has been low.
+/// An urgent one also has a channel, which the thread closes when it has finished.
 pub struct Evictor(mpsc::Sender<(Duration, Option<mpsc::Sender<()>>)>);
 
-/// Work that brought no change is repeated after this time, plus [`PAUSE_FACTOR`] times as long as it took.
+/// The pause after an eviction or a survey is this time, plus [`PAUSE_FACTOR`] times its duration.
 pub const MIN_PAUSE: Duration = Duration::from_secs(2);
 const PAUSE_FACTOR: u32 = 20;
 const MAX_WAIT: Duration = Duration::from_secs(5);
