@@ -2,7 +2,7 @@
 
 from drigs_testing import careless, wait_for
 from drigs_testing.machines import DIR, MachinesTest
-from drigs_testing.small_machines import SmallMachine
+from drigs_testing.small_machines import LIMITS, SmallMachine
 
 # A manager listens on a socket below TMPDIR, and a pool needs /dev/shm.
 MULTIPROCESSING = careless.python("import multiprocessing as m; print(m.Manager().list(m.Pool(2).map(abs, [-7])))")
@@ -33,6 +33,29 @@ class Sharing(MachinesTest):
         # A program outside DRIGS takes the memory.
         a.run("sh", "-c", careless.LOADERS.replace("24", "16").replace(" 4 &", " 15 &"))
         wait_for("a second attempt without a retry", lambda: ann.json("inspect", careful)["task_list"][0]["attempt"] > 1, interval=1)
+
+    def test_jobs_have_their_limits_after_a_failed_start(self):
+        a, ann = self.a, self.ann
+
+        def check_limits_after(fault, repair="true"):
+            def failures():
+                return a.log.read_text().count("marking the worker unhealthy")
+
+            before = failures()
+            a.shell(fault)
+            job = ann.submit("--", "grep", "/drigs-", "/proc/self/cgroup")
+            wait_for("the start to fail", lambda: failures() > before)
+            a.shell(repair)
+            ann.drigs("wait", job, check=False)
+            groups = ann.drigs("logs", job).stdout
+            for kind in LIMITS:
+                self.assertRegex(groups, rf"\b{kind}\b")
+            self.assertEqual(int(a.shell("head /sys/fs/cgroup/memory/drigs-*/memory.limit_in_bytes")), 1536 << 20)
+
+        check_limits_after("rmdir /sys/fs/cgroup/memory/drigs-*")
+        # The detection of cgroups runs `cat`, which now fails to start as on a machine without free processes.
+        a.shell("mount --bind /dev/null $(command -v cat)")
+        check_limits_after(f"chattr +i {DIR}/worker/attempts", f"chattr -i {DIR}/worker/attempts")
 
     def test_an_attempt_has_its_own_temporary_directories(self):
         a, ann, bob = self.a, self.ann, self.bob

@@ -100,8 +100,12 @@ impl LaunchBuilder {
             - if self.protection == Some(true) { self.config.reserved_memory } else { Bytes(0) }
     }
 
-    pub async fn find_cgroups_again(&mut self) {
-        self.groups = find_cgroups(&self.dir, self.config.limits).await;
+    /// Keeps cgroups that work, because the shortage that made a job fail to start can also make the detection fail.
+    pub async fn repair_cgroups(&mut self) {
+        let groups = self.groups.clone();
+        if tokio::task::spawn_blocking(move || groups.is_broken()).await.unwrap_or(false) {
+            self.groups = find_cgroups(&self.dir, self.config.limits).await;
+        }
         self.limit_all_jobs().await;
     }
 

@@ -315,7 +315,7 @@ impl Runner {
             match self.supervisor.probe().await {
                 Ok(()) => {
                     // The failure may have been caused by deleted cgroups.
-                    self.builder.find_cgroups_again().await;
+                    self.builder.repair_cgroups().await;
                     self.health.probe_succeeded();
                 }
                 Err(reason) => {

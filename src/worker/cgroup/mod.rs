@@ -18,6 +18,7 @@ mod unit;
 
 use std::{
     fs, io,
+    io::ErrorKind::{NotFound, PermissionDenied, ReadOnlyFilesystem, ResourceBusy},
     os::unix::fs::MetadataExt,
     path::Path,
     process::{Child, Command, Stdio},
@@ -159,12 +160,20 @@ impl Groups {
         for parent in &mut self.parents {
             if let Err(error) = budget::apply(self.budget, parent) {
                 warn!(cgroup = %parent.dir.display(), %error, "cannot limit the jobs together; they can use up the machine");
-                self.is_over_budget |=
-                    error.kind() == std::io::ErrorKind::ResourceBusy && parent.memory;
+                self.is_over_budget |= error.kind() == ResourceBusy && parent.memory;
                 parent.pids = false;
             }
         }
         self
+    }
+
+    /// Whether a cgroup has been deleted or made read-only. A shortage of memory or open files does not count. Blocks.
+    pub(crate) fn is_broken(&self) -> bool {
+        self.all_parents().map(probe_group).any(|group| {
+            let error = group.create().and_then(|()| group.open()).err().map(|it| it.kind());
+            let _ = group::remove(&group.path);
+            matches!(error, Some(NotFound | PermissionDenied | ReadOnlyFilesystem))
+        })
     }
 
     /// Returns the limit on the processes and threads of a job with `cpus`.
@@ -349,11 +358,15 @@ fn set_up(parent: &ParentCgroup, name: &str) -> io::Result<ParentCgroup> {
     Ok(own)
 }
 
+fn probe_group(parent: &ParentCgroup) -> Group {
+    parent.group(PROBE, MilliCpus::from_cores(1), Bytes::from_gib(1))
+}
+
 fn verify(parent: &ParentCgroup) -> io::Result<()> {
     if !MAGIC.contains(&(statfs(&parent.dir)?.f_type as u64)) {
         return Err(io::Error::other("not a cgroup filesystem"));
     }
-    let group = parent.group(PROBE, MilliCpus::from_cores(1), Bytes::from_gib(1));
+    let group = probe_group(parent);
     group.create()?;
     let mut command = Command::new("cat");
     let mut child =
