@@ -57,6 +57,12 @@ class Sharing(MachinesTest):
         a.shell("mount --bind /dev/null $(command -v cat)")
         check_limits_after(f"chattr +i {DIR}/worker/attempts", f"chattr -i {DIR}/worker/attempts")
 
+    def test_jobs_have_their_limits_after_a_worker_restart_without_free_memory(self):
+        self.a.shell("cd /sys/fs/cgroup/memory/drigs-*; cat memory.usage_in_bytes >memory.limit_in_bytes")
+        self.a.shell("cd /sys/fs/cgroup/memory/drigs-*; for n in $(seq 1000); do mkdir filler$n || exit 0; done; exit 1")
+        self.a.shell("pkill -KILL -of '^[^ ]*drigs worker'")
+        self.assertRegex(shell(self.ann, "cat /proc/self/cgroup"), "memory:/drigs-")
+
     def test_an_attempt_has_its_own_temporary_directories(self):
         a, ann, bob = self.a, self.ann, self.bob
         job = ann.submit("--", "sh", "-ec", f"echo plum | tee /dev/shm/x >$TMPDIR/x; {MULTIPROCESSING}; sleep 900")

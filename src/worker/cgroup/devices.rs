@@ -44,7 +44,7 @@ impl DeviceFilter {
     /// Returns a device filter for cgroups below `parent`, after testing that it can deny `/dev/full` to a child process.
     pub fn probe(parent: ParentCgroup) -> io::Result<DeviceFilter> {
         let filter = DeviceFilter { parent, installed: Arc::default() };
-        let group = filter.group(group::PROBE);
+        let group = filter.parent.probe();
         let denied = deny(&group, DEV_FULL.0, &[DEV_FULL.1]).and_then(|()| denies_dev_full(&group));
         group::remove(&group.path)?;
         match denied? {

@@ -169,7 +169,8 @@ impl Groups {
 
     /// Whether a cgroup has been deleted or made read-only. A shortage of memory or open files does not count. Blocks.
     pub(crate) fn is_broken(&self) -> bool {
-        self.all_parents().map(probe_group).any(|group| {
+        self.all_parents().any(|parent| {
+            let group = Group { path: parent.dir.join(PROBE), ..parent.probe() };
             let error = group.create().and_then(|()| group.open()).err().map(|it| it.kind());
             let _ = group::remove(&group.path);
             matches!(error, Some(NotFound | PermissionDenied | ReadOnlyFilesystem))
@@ -358,15 +359,11 @@ fn set_up(parent: &ParentCgroup, name: &str) -> io::Result<ParentCgroup> {
     Ok(own)
 }
 
-fn probe_group(parent: &ParentCgroup) -> Group {
-    parent.group(PROBE, MilliCpus::from_cores(1), Bytes::from_gib(1))
-}
-
 fn verify(parent: &ParentCgroup) -> io::Result<()> {
     if !MAGIC.contains(&(statfs(&parent.dir)?.f_type as u64)) {
         return Err(io::Error::other("not a cgroup filesystem"));
     }
-    let group = probe_group(parent);
+    let group = parent.probe();
     group.create()?;
     let mut command = Command::new("cat");
     let mut child =

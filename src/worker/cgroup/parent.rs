@@ -8,7 +8,7 @@ use std::{
 
 use super::{
     Group, Kind,
-    group::{MEMORY_AND_SWAP_LIMIT, SWAP_MAX},
+    group::{MEMORY_AND_SWAP_LIMIT, PROBE, SWAP_MAX},
 };
 use drigs_core::model::{Bytes, MilliCpus};
 
@@ -63,6 +63,12 @@ impl ParentCgroup {
             true => Ok(()),
             false => fs::write(dir.join("cgroup.subtree_control"), wanted.join(" ")),
         }
+    }
+
+    /// Returns a [`PROBE`] cgroup. It is a sibling, because the kernel creates no child while running jobs are at the memory limit.
+    pub(super) fn probe(&self) -> Group {
+        let group = self.group(PROBE, MilliCpus::from_cores(1), Bytes::from_gib(1));
+        Group { path: self.dir.with_extension(PROBE), ..group }
     }
 
     /// Computes the settings of a child cgroup called `name` for a job that requests `cpus` and `memory`. Does not create it.
