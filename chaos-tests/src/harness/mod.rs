@@ -62,6 +62,8 @@ const FAILOVER_TIMEOUT: &str = "30s";
 const START_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest pause between two jobs of the blob client.
 const BLOB_PAUSE: Duration = Duration::from_secs(3);
+/// How much longer a short run may take to cover every nemesis.
+const MAX_LENGTH_FACTOR: u32 = 4;
 const WATCH_EVERY: Duration = Duration::from_millis(500);
 /// Time allowed for the clients to finish their pending calls.
 const CLIENTS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -224,6 +226,12 @@ impl Harness {
         lanes
     }
 
+    /// Whether every nemesis has had an observed effect.
+    fn is_covered(&self) -> bool {
+        let faults = self.world.journal.stats(|stats| stats.faults());
+        self.nemeses.iter().all(|it| faults.get(&it.name()).is_some_and(|faults| faults.met > 0))
+    }
+
     async fn wait_for_target(&self) {
         let journal = &self.world.journal;
         let began = Instant::now();
@@ -231,7 +239,10 @@ impl Harness {
         loop {
             let acknowledged = self.world.progress.acknowledged.load(Ordering::Relaxed);
             let is_finished = match self.args.until() {
-                Until::Time(length) => began.elapsed() >= length,
+                Until::Time(length) => {
+                    began.elapsed() >= length
+                        && (self.is_covered() || began.elapsed() >= length * MAX_LENGTH_FACTOR)
+                }
                 Until::Done { faults, submissions } => {
                     acknowledged >= submissions && journal.stats(|stats| stats.observed()) >= faults
                 }

@@ -23,10 +23,10 @@ pub struct RunArgs {
     /// Seed for the fault schedule, packet faults and client requests
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// Inject faults for a fixed time (see --length)
+    /// Inject each kind of fault at least once (see --length)
     #[arg(long, conflicts_with_all = ["faults", "submissions"])]
     pub short: bool,
-    /// Duration of a short run, in seconds
+    /// Minimum duration of a short run, in seconds
     #[arg(long, default_value_t = 170, requires = "short", value_name = "SECONDS")]
     pub length: u64,
     /// Run until this many faults have had an observed effect
