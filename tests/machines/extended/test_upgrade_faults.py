@@ -6,6 +6,7 @@ loses its leader on a busy CPU, so run nothing else beside labs of three.
 """
 
 import contextlib
+import json
 import os
 import random
 import re
@@ -160,6 +161,8 @@ class UpgradeFaults(unittest.TestCase):
         with released_lab("a", self.released) as ((a,), laptop, job):
             self.finish_upgrade([a], laptop, job)
             new = laptop.machines()["a"]["program"]
+            state = a.dir / "state.json"
+            wait_for("the agent to learn the level", lambda: json.loads(state.read_text())["feature_level"] > RELEASED_LEVEL)
             local = a.drigs("join", "--program=/run/bin/drigs", program=NEW, root=True, check=False)
             self.assertIn(f"it supports feature level {RELEASED_LEVEL}, and the cluster's data is at", local.stderr)
             self.assertIn("rolled back", laptop.error("cluster", "upgrade", "/run/bin/drigs", program=NEW, timeout=900))
