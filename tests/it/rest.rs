@@ -196,8 +196,12 @@ fn events_and_usage_are_served_by_every_controller() {
         assert_eq!(event_names(&events), lifecycle, "{}", events.body);
         // A cursor from one controller is valid on another.
         let path = format!("/v1/events?cursor={}", events.header("x-next-cursor"));
-        lab.run_ok(&["worker", "drain", "worker-1"]);
-        lab.run_ok(&["worker", "resume", "worker-1"]);
+        // Sent straight to the leader: a hedged request can be applied, and logged, twice.
+        for action in ["drain", "resume"] {
+            let route = format!("/v1/workers/worker-1/{action}");
+            let reply = call(&lab, lab.leader(), "POST", &route, "");
+            assert_eq!(reply.status, 200, "{}", reply.body);
+        }
         let later = call(&lab, controller % 3 + 1, "GET", &path, "");
         let mut later = event_names(&later);
         later.sort();

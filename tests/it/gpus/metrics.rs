@@ -77,7 +77,12 @@ fn gpu_metrics_survive_the_loss_of_the_leader_and_a_restart_of_the_agent() {
     lab.kill(&format!("controller-{}", lab.leader()));
     wait_until("the new leader has all samples", || has_vram(&lab, 3072) && has_vram(&lab, 1024));
     let saved = lab.lab_dir().join("worker-1/attempts/1.0.1/metrics.json");
-    wait_until("the agent saves the samples", || saved.exists());
+    wait_until("the agent saves a sample of the smaller allocation", || {
+        let Ok(file) = fs::read(&saved) else { return false };
+        let recording: Value = serde_json::from_slice(&file).unwrap();
+        let intervals = recording["intervals"].as_array().unwrap();
+        intervals.iter().any(|it| it["vram"] == json!(Bytes::from_gib(1)))
+    });
     lab.kill("worker-1");
     lab.restart("worker-1");
     fs::write(stop, "").unwrap();

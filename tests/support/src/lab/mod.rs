@@ -11,7 +11,10 @@ use std::{
 };
 
 use drigs_client::{
-    api::{Api, ApiError, Consistency, JobDetail, SubmitRequest, TaskFilter, TaskView, WorkerView},
+    api::{
+        Api, ApiError, Consistency, ErrorKind, JobDetail, SubmitRequest, TaskFilter, TaskView,
+        WorkerView,
+    },
     rpc::{
         client::{Client, ClientConfig},
         tls::Tls,
@@ -211,7 +214,12 @@ impl Lab {
     #[track_caller]
     pub fn wait_for_state(&self, job: JobId, state: TaskState) {
         let what = format!("job {job} is {state}");
-        if let Err(error) = try_wait_until(&what, TIMEOUT, || self.job(job).job.status == state) {
+        let has_state = || match self.wait(self.client.job(job, Consistency::Linearizable)) {
+            // On a busy machine, an election can outlast one call's deadline.
+            Err(error) if error.kind == ErrorKind::Unavailable => false,
+            found => found.expect("the job is known").job.status == state,
+        };
+        if let Err(error) = try_wait_until(&what, TIMEOUT, has_state) {
             let run = |words: &[&str]| String::from_utf8(self.drigs(words).stdout);
             let why = (run(&["explain", &job.to_string()]), run(&["workers"]));
             panic!("{error}\n{why:?}");
