@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs,
+    net::UdpSocket,
     path::PathBuf,
     process::{Command, Stdio},
 };
@@ -21,6 +22,8 @@ pub struct Detached {
     pub env: Vec<(String, String)>,
     /// By name, such as `controller-1` and `worker-2`.
     pub members: BTreeMap<String, Member>,
+    /// `drigs lab` skips a port whose UDP port is bound. These keep other labs off the address of a killed controller.
+    reservations: Vec<UdpSocket>,
 }
 
 /// What a client needs to reach the lab, from `lab.env`.
@@ -57,12 +60,17 @@ impl Detached {
             .with_context(|| format!("cannot start {}", program.display()))?;
         ensure!(output.status.success(), "the lab did not start:\n{}", text(&output));
         let env = env.iter().map(|&(name, value)| (name.into(), value.into())).collect();
-        let mut lab = Detached { program, dir, env, members: BTreeMap::new() };
+        let mut lab =
+            Detached { program, dir, env, members: BTreeMap::new(), reservations: Vec::new() };
         let pids: Pids = serde_json::from_slice(&fs::read(lab.dir.join("pids.json"))?)?;
         let controllers = pids.controllers.into_iter().map(|(id, pid)| (controller(id), pid));
         for (name, pid) in controllers.chain(pids.workers) {
             let member = Member::adopt(pid, &lab.env, lab.log(&name))?;
             lab.members.insert(name, member);
+        }
+        for address in lab.access()?.controllers.split(',') {
+            // Fails if another process holds the UDP port, which reserves it too.
+            lab.reservations.extend(UdpSocket::bind(address).ok());
         }
         Ok(lab)
     }
