@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from cpu_time import CpuMeter
+
 POLL_SECONDS = 0.1
 # Seconds between SIGINT and SIGKILL.
 GRACE_SECONDS = 10
@@ -68,8 +70,9 @@ class Result:
     error: str | None
     start: float
     wall: float = 0
-    # Excludes detached processes, such as those of `drigs lab --detach`.
     cpu: float = 0
+    # Whether `cpu` leaves out detached processes, such as those of `drigs lab --detach`. It does without a CpuMeter.
+    is_cpu_partial: bool = False
 
 
 class Load:
@@ -98,8 +101,11 @@ class Running:
         self.error: str | None = None
         self._kill_at: float | None = None
         log.parent.mkdir(parents=True, exist_ok=True)
+        self.meter = CpuMeter.create()
         # A pipe would stay open for as long as any process that a failed test left behind.
-        with log.open("wb") as output:
+        with log.open("wb") as output, contextlib.ExitStack() as on_error:
+            if self.meter:
+                on_error.callback(self.meter.finish)
             self._process = subprocess.Popen(
                 job.command,
                 cwd=job.cwd,
@@ -108,8 +114,9 @@ class Running:
                 stdout=output,
                 stderr=output,
                 start_new_session=True,
-                preexec_fn=_lower_priority if job.kind is Kind.COMPUTE else None,
+                preexec_fn=self._prepare_child,
             )
+            on_error.pop_all()
 
     def stop(self, reason: str) -> None:
         if self._kill_at is None:
@@ -126,7 +133,13 @@ class Running:
         code = self._process.returncode = os.waitstatus_to_exitcode(status)
         if code and not self.error:
             self.error = f"exit code {code}" if code > 0 else f"signal {-code}"
-        return usage.ru_utime + usage.ru_stime
+        return self.meter.finish() if self.meter else usage.ru_utime + usage.ru_stime
+
+    def _prepare_child(self) -> None:
+        if self.meter:
+            self.meter.enter()
+        if self.job.kind is Kind.COMPUTE:
+            _lower_priority()
 
     def _signal(self, number: int) -> None:
         with contextlib.suppress(ProcessLookupError):
@@ -192,7 +205,7 @@ class Queue:
             if (cpu := running.poll()) is None:
                 continue
             self._running.remove(running)
-            result = self.results[job.name] = Result(job, running.error, running.start - self._start, wall, cpu)
+            result = self.results[job.name] = Result(job, running.error, running.start - self._start, wall, cpu, not running.meter)
             if not result.error:
                 try:
                     self._add(job.then(self.output(job)))

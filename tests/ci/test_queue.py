@@ -70,6 +70,12 @@ class QueueTest(unittest.TestCase):
         self.run_jobs(self.job("a", until_started("c")), self.job("b", until_started("c")), computing)
         self.assertEqual(int(self.queue.output(computing)), min(19, os.nice(0) + job_queue.LOW_PRIORITY))
 
+    def test_cpu_time_includes_detached_processes_or_is_marked(self) -> None:
+        (self.dir / "spin.py").write_text("import time\nwhile time.process_time() < 0.5: pass\nopen('spun.started', 'w')")
+        self.run_jobs(self.job("a", f"(setsid {sys.executable} spin.py &); until [ -e spun.started ]; do sleep 1; done"))
+        result = self.queue.results["a"]
+        self.assertEqual(result.cpu < 0.5, result.is_cpu_partial, result.cpu)
+
     def test_failure_stops_only_the_jobs_that_need_it(self) -> None:
         missing = Job("missing", [self.dir / "missing"], Kind.SETUP, 1)
         jobs = [self.job("a", "echo cause; exit 3"), self.job("b", needs=["a"]), self.job("c", needs=["b"]), self.job("d")]
