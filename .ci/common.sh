@@ -10,7 +10,7 @@ export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false 
 # Most integration tests wait for other processes rather than compute.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-3}
 
-# Compiled dependencies, tools and job durations are kept here for all checkouts. An empty value turns the cache off.
+# Builds, tools and job durations are kept here for all checkouts. An empty value turns the cache off.
 # Root's tests run the tools as other users, who cannot enter its home.
 if [ "$(id -u)" = 0 ]; then cache_home=/var/cache; else cache_home=${XDG_CACHE_HOME:-~/.cache}; fi
 export DRIGS_CI_CACHE=${DRIGS_CI_CACHE-$cache_home/drigs-ci}
@@ -20,6 +20,21 @@ if [ -n "$DRIGS_CI_CACHE" ]; then
     echo "cannot write to $DRIGS_CI_CACHE; continuing without a cache" >&2
     DRIGS_CI_CACHE=
   fi
+fi
+
+# Cargo runs in this directory. With a cache, it is a copy of the checkout, which this run locks until it ends.
+export DRIGS_CI_SOURCES=$PWD
+if [ -n "$DRIGS_CI_CACHE" ] && [ -z "${CARGO_TARGET_DIR:-}" ] && [ -e .git ]; then
+  for ((number = 1; ; number++)); do
+    mkdir -p "$DRIGS_CI_CACHE/build-$number"
+    exec {build_lock}<"$DRIGS_CI_CACHE/build-$number"
+    if flock --nonblock "$build_lock"; then break; fi
+    exec {build_lock}<&-
+  done
+  DRIGS_CI_SOURCES=$DRIGS_CI_CACHE/build-$number/drigs
+  .ci/copy-sources "$DRIGS_CI_SOURCES"
+  # Some tests read optional public data from beside the checkout.
+  ln -sfn "$(realpath -m ../shared)" "$DRIGS_CI_SOURCES/../shared"
 fi
 
 if [ -z "${DRIGS_TEST_TOOLS:-}" ]; then

@@ -1,6 +1,7 @@
 """The cache of `.ci/run` and its division of the Rust tests, with the real Cargo and a small package."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -34,13 +35,8 @@ TESTS = {
 class CargoTest(unittest.TestCase):
     def setUp(self) -> None:
         self.dir = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        self.archive = self.dir / "cache/cargo/build.tar"
-        self.env = {
-            **os.environ,
-            "DRIGS_CI_CACHE": str(self.dir / "cache"),
-            "CARGO_TARGET_DIR": "target",
-            "CARGO_HOME": str(self.dir / "home"),
-        }
+        self.env = {**os.environ, "DRIGS_CI_CACHE": str(self.dir / "cache"), "CARGO_HOME": str(self.dir / "home")}
+        self.env.pop("CARGO_TARGET_DIR", None)
         sources = f'[source.crates-io]\nreplace-with = "local"\n[source.local]\ndirectory = "{self.write("registry", REGISTRY)}"'
         self.write("home", {"config.toml": sources})
 
@@ -57,34 +53,66 @@ class CargoTest(unittest.TestCase):
         self.assertEqual(done.returncode, code, done.stdout + done.stderr)
         return done.stdout + done.stderr
 
-    def build(self, directory: Path, *flags: str, code: int = 0, **env: str) -> str:
-        return self.call(directory, ROOT / ".ci/cache", "run", "build", "cargo", "build", *flags, code=code, **env)
+    def clone(self, name: str, files: dict[str, str]) -> Path:
+        directory = self.write(name, {".gitignore": "/target", **files})
+        shutil.copytree(ROOT / ".ci", directory / ".ci", ignore=shutil.ignore_patterns("js", "__pycache__"))
+        self.call(directory, "git", "init", "-q")
+        self.call(directory, "cargo", "generate-lockfile")
+        return directory
 
-    def test_other_checkout_reuses_only_the_dependencies(self) -> None:
-        self.assertIn("saved 3 units", self.build(first := self.write("first", PACKAGE)))
-        second = self.write("second", {**PACKAGE, "src/main.rs": PACKAGE["src/main.rs"].replace("first", "second")})
-        shutil.copy(first / "Cargo.lock", second)
-        shutil.rmtree(first)
-        self.assertNotRegex(self.build(second), "Compiling dep|saved")
-        self.assertEqual(self.call(second, second / "target/debug/app"), "second 1")
+    def in_ci(self, directory: Path, script: str, code: int = 0, **env: str) -> str:
+        return self.call(directory, "bash", "-ec", f'source .ci/common.sh; cd "$DRIGS_CI_SOURCES"; {script}', code=code, **env)
 
-    def test_unused_units_are_dropped(self) -> None:
-        package = self.write("package", PACKAGE)
-        self.call(package, "cargo", "build")
-        self.call(package, "cargo", "build", "--features=dep/more")
-        self.assertIn("saved 6 units", self.call(package, ROOT / ".ci/cache", "seed", "build", "target"))
-        self.assertIn("saved 3 units", self.build(package))
+    def compiled(self, name: str, files: dict[str, str]) -> set[str]:
+        """Builds the tests in a new clone, and returns the crates that were compiled."""
+        output = self.in_ci(self.clone(name, files), "cargo test --no-run -v")
+        shutil.rmtree(self.dir / name)
+        return set(re.findall(r"--crate-name (\w+)", output))
 
-    def test_damaged_entry_is_replaced(self) -> None:
-        self.build(package := self.write("package", PACKAGE))
-        os.truncate(self.archive, self.archive.stat().st_size // 2)
-        shutil.rmtree(package / "target")
-        self.assertRegex(self.build(package), "(?s)cannot restore.*saved 3 units")
+    def test_new_clone_compiles_only_what_has_changed(self) -> None:
+        files = PACKAGE | TESTS
+        self.assertEqual(self.compiled("first", files), {"build_script_build", "dep", "app", "it"})
+        self.assertEqual(self.compiled("same", files | {"README.md": "text"}), set())
+        self.assertEqual(self.compiled("test", files | {"tests/it.rs": "#[test] fn other() {}"}), {"it"})
+        self.assertEqual(self.compiled("library", files | {"src/lib.rs": ""}), {"app", "it"})
 
-    def test_nothing_is_saved_after_a_failure_or_without_a_cache(self) -> None:
-        self.assertIn("expected", self.build(self.write("package", {**PACKAGE, "src/main.rs": "fn"}), code=101))
-        self.assertNotIn("cache:", self.build(self.write("other", PACKAGE), DRIGS_CI_CACHE=""))
-        self.assertFalse(self.archive.exists())
+    def test_old_file_with_other_contents_is_compiled(self) -> None:
+        for word in ("first", "other", "first"):
+            clone = self.clone(word, {**PACKAGE, "src/main.rs": PACKAGE["src/main.rs"].replace("first", word)})
+            self.assertEqual(self.in_ci(clone, "cargo run -q"), f"{word} 1")
+            shutil.rmtree(clone)
+
+    def test_copy_has_exactly_the_files_of_the_checkout(self) -> None:
+        first = self.clone("first", PACKAGE | {"a/b": "", "c": "", "d": "", "gone/file": "", "target/ignored": ""})
+        (first / "link").symlink_to("a")
+        second = self.clone("second", PACKAGE | {"a": "file", "c/b": "", "d": "", "link/b": "directory"})
+        (second / "d").chmod(0o755)
+        for clone in (first, second, first):
+            self.in_ci(clone, f"diff -r --no-dereference -x .git -x target . {clone}; [ ! -e target/ignored ]")
+            self.assertEqual(self.in_ci(clone, "stat -c %a d"), self.call(clone, "stat", "-c", "%a", "d"))
+
+    def test_concurrent_runs_get_their_own_copies(self) -> None:
+        clone = self.clone("clone", PACKAGE)
+        inner = f"cd {clone}; bash -c 'source .ci/common.sh; echo $DRIGS_CI_SOURCES'"
+        copies = [f"{self.dir}/cache/build-{number}/drigs" for number in (1, 2)]
+        self.assertEqual(self.in_ci(clone, f"pwd; {inner}").split(), copies)
+        self.assertEqual(self.in_ci(clone, "pwd").split(), copies[:1])
+        self.assertEqual(self.in_ci(clone, "pwd", DRIGS_CI_CACHE="").split(), [str(clone)])
+
+    def test_only_a_large_target_is_deleted(self) -> None:
+        clone, copy = self.clone("clone", PACKAGE), self.dir / "copy"
+        self.write("copy", {"target/debug/app": "x" * 100_000})
+        for limit, is_kept in ((200_000, True), (50_000, False)):
+            self.call(clone, ".ci/copy-sources", copy, f"--max-target-bytes={limit}")
+            self.assertEqual((copy / "target/debug/app").exists(), is_kept)
+        self.assertIn("not an earlier copy", self.call(clone, ".ci/copy-sources", self.dir / "home", code=2))
+
+    def test_time_of_each_crate_is_printed(self) -> None:
+        clone = self.clone("clone", PACKAGE | TESTS)
+        names = re.findall(r"^ +\d+  (.+)$", self.in_ci(clone, ".ci/time-crates cargo test --no-run"), re.MULTILINE)
+        self.assertLessEqual({"dep", "dep/build_script_build", "app", "app (tests)", "app/it (tests)", "total"}, set(names))
+        (clone / "src/main.rs").write_text("fn")
+        self.assertIn("expected", self.in_ci(clone, ".ci/time-crates cargo build", code=101))
 
     def test_each_test_is_in_one_part(self) -> None:
         package, record = self.write("package", PACKAGE | TESTS), self.dir / "record"
