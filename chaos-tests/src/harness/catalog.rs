@@ -145,12 +145,12 @@ impl Nemesis {
             | Nemesis::SlowDisk
             | Nemesis::FailingDisk
             | Nemesis::ReplaceMember
+            | Nemesis::ClockJump
             | Nemesis::TransferLeader => Lane::Controllers,
             Nemesis::Delay
             | Nemesis::Loss
             | Nemesis::Reorder
             | Nemesis::Duplicate
-            | Nemesis::ClockJump
             | Nemesis::Backup => Lane::Background,
             Nemesis::KillAgent
             | Nemesis::KillWorker

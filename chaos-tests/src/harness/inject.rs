@@ -21,8 +21,6 @@ pub struct Counters {
     /// Number of delayed writes and syncs.
     pub slowed: u64,
     pub failed: u64,
-    /// Number of shifted clock readings.
-    pub shifted: u64,
     /// Number of processes that have loaded the library.
     pub loaded: u64,
 }
@@ -49,7 +47,6 @@ const FAILING_SYNCS: u64 = 3;
 const AHEAD: u64 = 5;
 const SLOWED: u64 = 6;
 const FAILED: u64 = 7;
-const SHIFTED: u64 = 8;
 const LOADED: u64 = 9;
 
 impl Injector {
@@ -111,7 +108,6 @@ impl Injector {
         Ok(Counters {
             slowed: self.get(SLOWED)?,
             failed: self.get(FAILED)?,
-            shifted: self.get(SHIFTED)?,
             loaded: self.get(LOADED)?,
         })
     }

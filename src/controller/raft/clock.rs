@@ -60,8 +60,7 @@ const MAX_SKEW_MS: u64 = 60_000;
 
 impl Clock {
     pub fn start() -> Self {
-        let wall = || Timestamp(read(ClockId::Realtime).0);
-        Clock::of(Arc::new(wall), Arc::new(|| read(ClockId::Boottime)))
+        Clock::of(Arc::new(wall_clock), Arc::new(boot_time))
     }
 
     /// Creates a clock with custom time sources, which replace the system's wall clock and `CLOCK_BOOTTIME`.
@@ -170,8 +169,13 @@ fn quorum_time(voters: &BTreeSet<NodeId>, offsets: &BTreeMap<NodeId, u64>) -> Op
     times.get(voters.len() / 2).copied()
 }
 
-fn read(clock: ClockId) -> Millis {
-    let time = clock_gettime(clock);
+/// Reads this machine's wall clock. Unlike rustix, jiff goes through the C library, where tests can shift the time.
+pub(super) fn wall_clock() -> Timestamp {
+    Timestamp(u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default())
+}
+
+fn boot_time() -> Millis {
+    let time = clock_gettime(ClockId::Boottime);
     let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
     let nanos = u64::try_from(time.tv_nsec).unwrap_or(0);
     Millis(seconds * 1000 + nanos / 1_000_000)

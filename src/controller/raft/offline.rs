@@ -12,7 +12,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
     sync::{Arc, mpsc},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use futures::executor::block_on;
@@ -22,6 +22,7 @@ use uuid::Uuid;
 use crate::blocking::BlockingExecutor;
 use crate::raft::{
     NodeId,
+    clock::wall_clock,
     state_machine::StateMachine,
     types::{Encoded, Entry, Membership},
     wire,
@@ -365,7 +366,7 @@ impl Log {
         let members = Membership::new(vec![[id].into()], BTreeMap::from([(id, node)]))
             .map_err(|error| anyhow::anyhow!("{error}"))?;
         let begin = convert::encode_commands(&[Command::BeginGeneration { adopted }]);
-        let batch = convert::join_commands(Timestamp(now()), [&begin[..]]);
+        let batch = convert::join_commands(wall_clock(), [&begin[..]]);
         let entries = [
             Entry {
                 log_id: wire::log_id(term, end.index + 1),
@@ -406,12 +407,7 @@ fn open_for_recovery(data_dir: &Path) -> anyhow::Result<DataDir> {
 }
 
 pub(super) fn origin(node_id: NodeId) -> Origin {
-    Origin { node_id, version: env!("CARGO_PKG_VERSION").to_owned(), taken_at: now() }
-}
-
-fn now() -> u64 {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
+    Origin { node_id, version: env!("CARGO_PKG_VERSION").to_owned(), taken_at: wall_clock().0 }
 }
 
 fn view(file: &Path, header: Header) -> anyhow::Result<BackupView> {
