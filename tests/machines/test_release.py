@@ -6,15 +6,25 @@ import shutil
 from drigs_testing import ROOT, wait_for
 from drigs_testing.machines import DIR, MachinesTest
 
-RELEASE = ROOT / "tests/releases/9a5ebef8"
 MODEL = "".join(f"{it}\n" for it in range(1, 100_001))
 ANN = {"HOME": "/var/lib/home/pat/ann"}
 
 
-class Release(MachinesTest):
+class ReleaseTests:
+    """The tests for every release. A subclass names the release's `commit`, and the job that was running in `machine.tar.gz`."""
+
+    commit: str
+    running_job: int
+
+    def check_machine(self, machine):
+        """Checks what only this release stored in `machine.tar.gz`."""
+
+    def check_backup(self, machine):
+        """Checks what only this release stored in `daily-backup.tar.gz`."""
+
     def unpack(self, machine, archive, directory):
         """Unpacks on the machine, so that the files get the ids that their owners have there."""
-        shutil.copy(RELEASE / archive, machine.disk / "tmp")
+        shutil.copy(ROOT / "tests/releases" / self.commit / archive, machine.disk / "tmp")
         machine.shell(f"tar xzf /var/tmp/{archive} -C {directory}")
 
     def replace_directory(self, machine):
@@ -50,15 +60,16 @@ class Release(MachinesTest):
         self.check_jobs(a)
         # This file is no artifact, so it comes from the job's directory on the worker.
         self.assertIn("seq 100000", a.drigs("cp", "1:train.sh", "-").stdout)
-        # Job 5 is ann's. Job 6 was running when the machine was killed, and ends in its second attempt.
+        # Job 5 is ann's. The job that was running when the machine was killed ends in its second attempt.
         self.assertEqual([it["job_id"] for it in a.json("jobs", "-a", "--me", env=ANN)], [5])
         self.assertEqual(a.drigs("cp", "5:note", "-", env=ANN).stdout, "private\n")
         a.error("cp", "1:out/model", "-", env=ANN)
         a.drigs("run", "--secret", "KEY", "--", "sh", "-c", 'test "$KEY" = "open sesame"', env=ANN)
-        a.wait_for_state(6, "COMPLETED")
-        self.assertEqual(a.json("inspect", 6)["task_list"][0]["attempt"], 2)
+        a.wait_for_state(self.running_job, "COMPLETED")
+        self.assertEqual(a.json("inspect", self.running_job)["task_list"][0]["attempt"], 2)
         a.drigs("run", "-l", "disk=nvme", "--", "true")
         self.assertTrue(backups and backups <= set(a.dir.glob("backups/2*")))
+        self.check_machine(a)
 
         self.network.add("b").start("join", a.invite())
         a.wait_for_roles(a="voter", b="copy")
@@ -74,3 +85,30 @@ class Release(MachinesTest):
         a.run("mkdir", ANN["HOME"])
         a.drigs("login", (a.disk / "tmp/ann-login").read_text().strip(), env=ANN)
         self.assertEqual(a.json("whoami", env=ANN)["user"], "ann")
+        self.check_backup(a)
+
+
+class Release9a5ebef8(ReleaseTests, MachinesTest):
+    commit, running_job = "9a5ebef8", 6
+
+
+class Release2d8b398e(ReleaseTests, MachinesTest):
+    commit, running_job = "2d8b398e", 1_000_001
+
+    def check_machine(self, machine):
+        self.assertTrue(machine.json("settings")["protection"])
+        self.assertEqual(machine.json("inspect", 6)["user"], "bob (removed)")
+        # The cluster was restored once. Its lineage continues, and the data that the restore replaced stays.
+        cluster_id = "3ed32d63-504c-4c9d-a2c7-1afd222a140a"
+        lineage = json.loads((machine.dir / "controller-config/lineage.json").read_text())["current"]
+        self.assertEqual((lineage["cluster_id"], lineage["rebuilds"]), (cluster_id, 1))
+        self.assertEqual(machine.json("cluster", "status")["cluster_id"], cluster_id)
+        self.assertEqual(len(list(machine.dir.glob("set-aside/*/controller/log.db"))), 1)
+
+    def check_backup(self, machine):
+        self.assertRegex(machine.drigs("results", 5, "-o", "csv").stdout, r"eval\.f1,loss.*\n5\.0,0\.75,NaN,")
+        # Job 6 failed after a snapshot, from which its next attempt gets the artifact. Job 7 has a project's options.
+        machine.drigs("requeue", 6)
+        machine.wait_for_state(6, "COMPLETED")
+        self.assertEqual(machine.drigs("cp", "6:out/log", "-").stdout, "step\nstep\n")
+        self.assertEqual(machine.json("inspect", 7)["spec"]["project"]["environment"]["with"], ["six"])

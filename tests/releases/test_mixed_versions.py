@@ -178,6 +178,33 @@ class ControllerWithDatasets(DatasetCluster, ControllerWithStreams):
         self.cluster.drigs("status")
 
 
+class WorkerWithProtection(WorkerWithDatasets):
+    def test_new_agent_takes_over_a_protected_job_and_its_snapshot(self):
+        cluster = self.cluster
+        old = cluster.add_worker(program=OLD_DRIGS)
+        cluster.drigs("settings", "set", "--protection", "true")
+        script = """echo $DRIGS_ATTEMPT >>log; touch $TMPDIR/mark; echo weights >$DRIGS_CHECKPOINT_DIR/step-$DRIGS_ATTEMPT.bin
+            [ $DRIGS_ATTEMPT != 1 ] || sleep 600"""
+        job = cluster.submit("--checkpoint-sync", "--artifacts", "log", "--", "sh", "-c", script)
+        wait_for("the snapshot", lambda: "step-1.bin" in cluster.drigs("artifacts", "--checkpoint", job, check=False).stdout)
+        upgrade(old)
+        wait_for("the new agent", lambda: cluster.drigs("exec", job, "true", check=False).returncode == 0)
+        cluster.drigs("exec", job, "sh", "-c", '[ "$TMPDIR" != /tmp ] && [ -e "$TMPDIR/mark" ]')
+        cluster.drigs("requeue", job)
+        cluster.wait_for_state(job, "COMPLETED")
+        self.assertEqual(cluster.drigs("cp", f"{job}:log", "-").stdout, "1\n2\n")
+
+
+class ControllerWithProtection(ControllerWithDatasets):
+    def test_problems_settings_and_the_removal_of_a_user_work(self):
+        cluster = self.cluster
+        self.assertIsInstance(cluster.json("status")["problems"], list)
+        cluster.drigs("settings", "set", "--protection", "true", "--cuda-check", "false")
+        job = cluster.submit("--hold", "--with", "six", "--", "true", token=cluster.token("bob"))
+        cluster.drigs("user", "delete", "bob", "--yes")
+        self.assertEqual([(it["user"], it["status"]) for it in cluster.json("jobs", job)], [("bob (removed)", "CANCELLED")])
+
+
 class WorkerWithRunLease(FailoverTest):
     def start_job(self, controller_program=DRIGS, worker_program=DRIGS):
         """Starts a job on a worker that runs `worker_program`. A second worker is ready to take the job over."""
@@ -215,6 +242,7 @@ CASES = {
     "3716d08": (WorkerWithoutStreams, ControllerWithoutStreams, WorkerWithoutRunLease),
     "36a32717": (WorkerWithStreams, ControllerWithStreams, WorkerWithRunLease),
     "9a5ebef8": (WorkerWithDatasets, ControllerWithDatasets, WorkerWithRunLease),
+    "2d8b398e": (WorkerWithProtection, ControllerWithProtection, WorkerWithRunLease),
 }
 
 

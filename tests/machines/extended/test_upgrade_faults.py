@@ -1,5 +1,8 @@
 """`drigs cluster upgrade` from the last release, with power cuts and with programs that crash.
 
+The cases in which the feature level must rise start from the last release with a lower level. DRIGS_OLD_RELEASE selects an earlier
+release by its commit.
+
 Builds the release from git, unless DRIGS_OLD_BIN names its program, with {release} for its commit. DRIGS_TEST_CUTS selects seeds, as
 `FIRST-LAST`, and DRIGS_TEST_MACHINES the labs, `a` or `abc`. DRIGS_TEST_LABS labs run at once. A development build of the release
 loses its leader on a busy CPU, so run nothing else beside labs of three.
@@ -20,7 +23,9 @@ from pathlib import Path
 from drigs_testing import DRIGS, ROOT, wait_for
 from drigs_testing.machines import Network
 
-RELEASE, RELEASED_LEVEL = "9a5ebef8", 16
+# The feature level of each release that has machines, by commit, oldest first.
+LEVELS = {"9a5ebef8": 16, "2d8b398e": 20}
+RELEASE = os.environ.get("DRIGS_OLD_RELEASE", list(LEVELS)[-1])
 FIRST, LAST = map(int, os.environ.get("DRIGS_TEST_CUTS", "1-20").split("-"))
 LABS = os.environ.get("DRIGS_TEST_MACHINES", "a abc").split()
 NEW = "/var/tmp/new"
@@ -28,12 +33,12 @@ NEW = "/var/tmp/new"
 STEPS = ["controller started", "upgrade finished", "restarting with the new program", "committed the program", "raised the cluster's"]
 
 
-def released_program():
+def released_program(release):
     if pattern := os.environ.get("DRIGS_OLD_BIN"):
-        return Path(pattern.format(release=RELEASE)).resolve()
-    source = ROOT / "target/releases" / RELEASE
+        return Path(pattern.format(release=release)).resolve()
+    source = ROOT / "target/releases" / release
     source.mkdir(parents=True, exist_ok=True)
-    subprocess.run(["tar", "x"], input=subprocess.check_output(["git", "archive", RELEASE], cwd=ROOT), cwd=source, check=True)
+    subprocess.run(["tar", "x"], input=subprocess.check_output(["git", "archive", release], cwd=ROOT), cwd=source, check=True)
     subprocess.run(["cargo", "build", "--locked", "--bin", "drigs", "--target-dir", source / "target"], cwd=source, check=True)
     return source / "target/debug/drigs"
 
@@ -80,7 +85,10 @@ class UpgradeFaults(unittest.TestCase):
     def setUpClass(cls):
         if os.geteuid() != 0:
             raise unittest.SkipTest("needs root")
-        cls.released = released_program()
+        cls.new_level = int(re.search(r"feature level (\d+)", subprocess.check_output([DRIGS, "--version"], text=True))[1])
+        lower = [release for release, level in LEVELS.items() if level <= LEVELS[RELEASE] and level < cls.new_level]
+        cls.lower_release = RELEASE if RELEASE in lower else lower[-1]
+        cls.released, cls.lower_program = released_program(RELEASE), released_program(cls.lower_release)
 
     def each(self, trial, cases):
         with ThreadPoolExecutor(int(os.environ.get("DRIGS_TEST_LABS", "3"))) as pool:
@@ -98,7 +106,7 @@ class UpgradeFaults(unittest.TestCase):
             return done.returncode == 0
 
         wait_for("the upgrade", upgrade, interval=5)
-        wait_for("the level to rise", lambda: (level(laptop) or 0) > RELEASED_LEVEL, interval=1)
+        wait_for("the new program's level", lambda: level(laptop) == self.new_level, interval=1)
         laptop.wait_for_roles(**{it.name: "voter" for it in machines})
         wait_for("no problems", lambda: laptop.json("status", program=NEW)["problems"] == [], interval=1)
         laptop.check_data(job)
@@ -106,8 +114,9 @@ class UpgradeFaults(unittest.TestCase):
     def cut(self, names, seed):
         dice = random.Random(f"{names} {seed}")
         step, delay = STEPS[seed % len(STEPS)], dice.uniform(0, 4)
-        count = 1 if step.startswith("raised") else dice.randint(1, len(names) * (2 if step == "upgrade finished" else 1))
-        with released_lab(names, self.released) as (machines, laptop, job):
+        must_rise = step.startswith("raised")
+        count = 1 if must_rise else dice.randint(1, len(names) * (2 if step == "upgrade finished" else 1))
+        with released_lab(names, self.lower_program if must_rise else self.released) as (machines, laptop, job):
             victims = dice.choice([machines, [dice.choice(machines)]])
 
             def seen():
@@ -139,7 +148,7 @@ class UpgradeFaults(unittest.TestCase):
 
             wait_for("the machines to return to the release", is_undone, timeout=600, interval=2)
             versions = {it["version"] for it in wait_for("a leader", lambda: laptop.query("cluster", "status").get("members"))}
-            self.assertEqual(level(laptop), RELEASED_LEVEL)
+            self.assertEqual(level(laptop), LEVELS[RELEASE])
             self.finish_upgrade(machines, laptop, job)
         return f"the agents returned to the release; controllers had {versions}"
 
@@ -152,21 +161,22 @@ class UpgradeFaults(unittest.TestCase):
                 return re.search(r"the controller keeps exiting.*\n.*a corrected version to `drigs cluster upgrade`", problems)
 
             wait_for("the crashes to be listed", crashes, timeout=1500, interval=10)
-            self.assertGreater(wait_for("a leader", lambda: level(laptop)), RELEASED_LEVEL)
+            self.assertEqual(wait_for("a leader", lambda: level(laptop)), self.new_level)
             laptop.check_data(job)
             self.finish_upgrade(machines, laptop, job)
         return "worked between the crashes, and with the corrected program"
 
     def test_the_release_is_refused_after_the_commit_and_replaced_when_it_joins(self):
-        with released_lab("a", self.released) as ((a,), laptop, job):
+        old_level = LEVELS[self.lower_release]
+        with released_lab("a", self.lower_program) as ((a,), laptop, job):
             self.finish_upgrade([a], laptop, job)
             new = laptop.machines()["a"]["program"]
             state = a.dir / "state.json"
-            wait_for("the agent to learn the level", lambda: json.loads(state.read_text())["feature_level"] > RELEASED_LEVEL)
+            wait_for("the agent to learn the level", lambda: json.loads(state.read_text())["feature_level"] > old_level)
             local = a.drigs("join", "--program=/run/bin/drigs", program=NEW, root=True, check=False)
-            self.assertIn(f"it supports feature level {RELEASED_LEVEL}, and the cluster's data is at", local.stderr)
+            self.assertIn(f"it supports feature level {old_level}, and the cluster's data is at", local.stderr)
             self.assertIn("rolled back", laptop.error("cluster", "upgrade", "/run/bin/drigs", program=NEW, timeout=900))
-            a.network.add("b", binary=self.released).start("join", laptop.invite())
+            a.network.add("b", binary=self.lower_program).start("join", laptop.invite())
             laptop.wait_for_roles(a="voter", b="copy")
             self.assertEqual(laptop.machines()["b"]["program"], new)
             laptop.check_data(job)
