@@ -1,6 +1,9 @@
 //! Compatibility with released versions. `tests/releases/README.md` describes the fixtures.
 
 #[allow(deprecated)]
+#[path = "../releases/2d8b398e/clients/rust_client.rs"]
+mod rust_client_2d8b398e;
+#[allow(deprecated)]
 #[path = "../releases/36a32717/clients/rust_client.rs"]
 mod rust_client_36a32717;
 #[allow(deprecated)]
@@ -9,6 +12,9 @@ mod rust_client_3716d08;
 #[allow(deprecated)]
 #[path = "../releases/9a5ebef8/clients/rust_client.rs"]
 mod rust_client_9a5ebef8;
+#[allow(deprecated)]
+#[path = "../releases/2d8b398e/surface.rs"]
+mod rust_surface_2d8b398e;
 #[allow(deprecated)]
 #[path = "../releases/36a32717/surface.rs"]
 mod rust_surface_36a32717;
@@ -31,10 +37,10 @@ use drigs::api::{Api as _, ApiError, Consistency};
 use drigs::state::FEATURE_LEVEL;
 use serde_json::Value;
 use tempfile::TempDir;
+use test_support::{lab::program, root};
 
-use crate::lab::{DRIGS, Lab, reserve_address, text, wait_until};
+use crate::lab::{Lab, reserve_address, text, wait_until};
 
-const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const SMALL_LAB: &[&str] = &["--controllers", "1", "--workers", "1"];
 /// The start of the day on which the retention period of that release's finished jobs ends.
 const EXPIRY_36A32717: Duration = Duration::from_secs(1_800_835_200);
@@ -101,28 +107,58 @@ const RELEASES: &[Release] = &[
         level: 16,
         lowest_client_level: 16,
         run_rust_client: |lab| lab.wait(rust_client_9a5ebef8::run(&lab.controllers, &lab.token)),
+        check_controller_data: check_datasets_and_results,
+        check_worker_data: check_repeated_job_and_cached_dataset,
+    },
+    Release {
+        commit: "2d8b398e",
+        level: 20,
+        lowest_client_level: 20,
+        run_rust_client: |lab| lab.wait(rust_client_2d8b398e::run(&lab.controllers, &lab.token)),
         check_controller_data: |cluster| {
-            assert_eq!(cluster.run("cp 1:out/model -"), count_to(100_000));
-            let results = cluster.run("results 2 --sort loss -o csv");
-            assert!(results.lines().nth(1).unwrap().starts_with("2.1,0.1,0.1,"), "{results}");
-            // Job 3 needs three datasets, a secret and a setup command. Job 4 is a model that may sleep.
-            cluster.run("release 3");
-            cluster.wait_for_status(3, "COMPLETED");
-            assert_eq!(cluster.run("logs 3").lines().last(), Some("103007 13"));
-            assert!(cluster.run("services").contains("tiny"));
-            cluster.run("rerun --wait 1");
+            check_datasets_and_results(cluster);
+            check_nested_results(cluster, 5);
+            // Job 6 failed after a snapshot, from which its next attempt gets the artifact.
+            cluster.run("requeue 6");
+            cluster.wait_for_status(6, "COMPLETED");
+            assert_eq!(cluster.run("cp 6:out/log -"), "step\nstep\n");
+            // Job 7 has a project's options.
+            assert!(cluster.run("inspect 7 -o json").contains("six"));
         },
         check_worker_data: |cluster| {
-            // Job 4 had not uploaded its artifact, so it runs again.
-            cluster.wait_for_status(4, "COMPLETED");
-            assert_eq!(cluster.run("cp 4:copy -"), "finished\n");
-            // Job 5 prints a dataset that the worker has cached. The dataset's command would now fail.
-            cluster.run("release 5");
-            cluster.wait_for_status(5, "COMPLETED");
-            assert_eq!(cluster.run("logs 5"), "cached\n");
+            check_repeated_job_and_cached_dataset(cluster);
+            check_nested_results(cluster, 3);
         },
     },
 ];
+
+fn check_datasets_and_results(cluster: &Installation) {
+    assert_eq!(cluster.run("cp 1:out/model -"), count_to(100_000));
+    let results = cluster.run("results 2 --sort loss -o csv");
+    assert!(results.lines().nth(1).unwrap().starts_with("2.1,0.1,0.1,"), "{results}");
+    // Job 3 needs three datasets, a secret and a setup command. Job 4 is a model that may sleep.
+    cluster.run("release 3");
+    cluster.wait_for_status(3, "COMPLETED");
+    assert_eq!(cluster.run("logs 3").lines().last(), Some("103007 13"));
+    assert!(cluster.run("services").contains("tiny"));
+    cluster.run("rerun --wait 1");
+}
+
+fn check_repeated_job_and_cached_dataset(cluster: &Installation) {
+    // Job 4 had not uploaded its artifact, so it runs again.
+    cluster.wait_for_status(4, "COMPLETED");
+    assert_eq!(cluster.run("cp 4:copy -"), "finished\n");
+    // Job 5 prints a dataset that the worker has cached. The dataset's command would now fail.
+    cluster.run("release 5");
+    cluster.wait_for_status(5, "COMPLETED");
+    assert_eq!(cluster.run("logs 5"), "cached\n");
+}
+
+/// Checks a job that reported `{"loss": NaN, "eval": {"f1": 0.75}}`.
+fn check_nested_results(cluster: &Installation, job: u32) {
+    let results = cluster.run(&format!("results {job} -o csv"));
+    assert!(["eval.f1", "0.75", "NaN"].iter().all(|it| results.contains(it)), "{results}");
+}
 
 fn count_to(last: u32) -> String {
     (1..=last).map(|it| it.to_string() + "\n").collect()
@@ -130,11 +166,13 @@ fn count_to(last: u32) -> String {
 
 impl Release {
     fn fixture(&self, name: &str) -> PathBuf {
-        Path::new(ROOT).join("tests/releases").join(self.commit).join(name)
+        root().join("tests/releases").join(self.commit).join(name)
     }
 
+    /// Outside the extended run, clients run at the current level, and those of the last release also at that release's level.
     fn clients_run_at(&self, level: u32) -> bool {
-        let is_selected = [self.lowest_client_level, self.level, FEATURE_LEVEL].contains(&level);
+        let is_last = RELEASES.last().is_some_and(|it| it.commit == self.commit);
+        let is_selected = level == FEATURE_LEVEL || (is_last && level == self.level);
         level >= self.lowest_client_level && (is_selected || test_support::is_extended())
     }
 
@@ -157,20 +195,21 @@ fn releases() -> impl Iterator<Item = &'static Release> {
 }
 
 /// Runs a client program against `lab` and returns its standard output.
-fn run_client(lab: &Lab, interpreter: &str, program: &Path) -> String {
-    let bin = Path::new(DRIGS).parent().unwrap().display();
+fn run_client(lab: &Lab, interpreter: &str, client: &Path) -> String {
+    let drigs = program();
+    let bin = drigs.parent().unwrap().display();
     let output = Command::new("timeout")
         .args(["600", interpreter])
-        .arg(program)
+        .arg(client)
         .current_dir(lab.dir.path())
         .env("PATH", format!("{bin}:{}", std::env::var("PATH").unwrap()))
-        .env("PYTHONPATH", Path::new(ROOT).join("python"))
+        .env("PYTHONPATH", root().join("python"))
         .env("DRIGS_CONTROLLERS", &lab.controllers)
         .env("DRIGS_URL", format!("http://{}", lab.flag("controller-1", "--http")))
         .env("DRIGS_TOKEN", &lab.token)
         .output()
         .unwrap();
-    assert!(output.status.success(), "{} failed:\n{}", program.display(), text(&output));
+    assert!(output.status.success(), "{} failed:\n{}", client.display(), text(&output));
     String::from_utf8(output.stdout).unwrap()
 }
 
@@ -190,7 +229,7 @@ fn frozen_clients_work_across_feature_levels() {
 #[test]
 fn released_flags_routes_json_fields_and_python_names_still_exist() {
     let lab = Lab::start(SMALL_LAB);
-    let current = run_client(&lab, "python3", &Path::new(ROOT).join("tests/releases/surface.py"));
+    let current = run_client(&lab, "python3", &root().join("tests/releases/surface.py"));
     let current: BTreeSet<&str> = current.lines().collect();
     for release in releases() {
         let released = fs::read_to_string(release.fixture("surface.txt")).unwrap();
@@ -202,10 +241,9 @@ fn released_flags_routes_json_fields_and_python_names_still_exist() {
 #[test]
 fn the_programs_print_their_version_and_feature_level() {
     let version = env!("CARGO_PKG_VERSION");
-    for program in
-        [DRIGS, env!("CARGO_BIN_EXE_drigs-controller"), env!("CARGO_BIN_EXE_drigs-worker")]
-    {
-        let print = |flag| text(&Command::new(program).arg(flag).output().unwrap());
+    for name in ["drigs", "drigs-controller", "drigs-worker"] {
+        let path = program().with_file_name(name);
+        let print = |flag| text(&Command::new(&path).arg(flag).output().unwrap());
         assert_eq!(
             print("--version").trim(),
             format!("drigs {version} (feature level {FEATURE_LEVEL})")
@@ -213,7 +251,7 @@ fn the_programs_print_their_version_and_feature_level() {
         assert_eq!(print("-V").trim(), format!("drigs {version}"));
     }
     for command in [&["jobs"][..], &["cluster", "status"], &["worker"], &["lab", "stop"]] {
-        let printed = text(&Command::new(DRIGS).args(command).arg("-V").output().unwrap());
+        let printed = text(&Command::new(program()).args(command).arg("-V").output().unwrap());
         assert_eq!(printed.trim(), format!("drigs {version}"), "{command:?}");
     }
 }
@@ -251,7 +289,7 @@ impl Installation {
     }
 
     fn command(&self, line: &str) -> Command {
-        let mut command = Command::new(DRIGS);
+        let mut command = Command::new(program());
         command.args(line.split(' ')).current_dir(self.dir.path()).stdin(Stdio::null());
         command
             .env("DRIGS_CONTROLLERS", &self.address)
