@@ -53,7 +53,6 @@ use drigs_client::api::{Api, offline::Offline};
 use drigs_client::doctor::Doctor;
 use drigs_client::spec;
 use drigs_client::telemetry::sanitize::sanitize;
-use drigs_core::model::Timestamp;
 
 /// A highly available job scheduler for GPU clusters.
 #[derive(Debug, Parser)]
@@ -346,7 +345,7 @@ fn run(arguments: Arguments, offline: &dyn Offline, doctor: &dyn Doctor) -> Resu
         width: on_terminal.then(|| comfy_table::Table::new().width()).flatten(),
         colours: on_terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()),
         time_zone: jiff::tz::TimeZone::system(),
-        clock: &now,
+        clock: &drigs_client::wall_clock,
         clear: false,
     };
     let consistency = connection.consistency;
@@ -448,11 +447,6 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
             unreachable!("`main` handles the commands that need no session")
         }
     }
-}
-
-fn now() -> Timestamp {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    Timestamp(since.map_or(0, |since| since.as_millis() as u64))
 }
 
 #[cfg(test)]

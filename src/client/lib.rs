@@ -9,10 +9,15 @@
 
 pub mod api;
 pub mod blob;
+mod clock;
 mod compat;
 pub mod doctor;
 pub mod firewall;
 pub mod package;
 pub mod rpc;
 pub mod spec;
+mod task;
 pub mod telemetry;
+
+pub use self::clock::wall_clock;
+pub use self::task::{spawn, spawn_blocking};

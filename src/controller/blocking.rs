@@ -79,7 +79,7 @@ impl BlockingExecutor {
     ) -> io::Result<T> {
         match self {
             BlockingExecutor::Threads => {
-                tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
+                drigs_client::spawn_blocking(work).await.map_err(io::Error::other)
             }
             BlockingExecutor::Turns(delay) => {
                 tokio::time::sleep(delay()).await;
@@ -138,7 +138,7 @@ impl BlockingExecutor {
             }
             BlockingExecutor::Turns(delay) => {
                 let delay = delay.clone();
-                let task = tokio::spawn(async move {
+                let task = drigs_client::spawn(async move {
                     loop {
                         tokio::time::sleep(every + delay()).await;
                         work();
@@ -178,7 +178,7 @@ fn spawn_simulated<R: Send + 'static>(
         stopped: AtomicBool::new(false),
         wakeup: Notify::new(),
     });
-    let task = tokio::spawn(run_simulated(Arc::downgrade(&simulated), delay));
+    let task = drigs_client::spawn(run_simulated(Arc::downgrade(&simulated), delay));
     Inner::Simulated { simulated, task: task.abort_handle() }
 }
 

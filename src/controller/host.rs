@@ -59,7 +59,8 @@ impl Host {
         while self.is_on_probation() {
             tokio::time::sleep(INTERVAL).await;
             let this = self.clone();
-            let read = tokio::task::spawn_blocking(move || is_committed(&this.root, &this.program));
+            let read =
+                drigs_client::spawn_blocking(move || is_committed(&this.root, &this.program));
             if read.await.unwrap_or(false) {
                 info!("the machine has committed this program");
                 self.on_probation.store(false, Ordering::Relaxed);

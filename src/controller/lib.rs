@@ -29,6 +29,7 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use axum::serve::ListenerExt as _;
+use futures::future::BoxFuture;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -74,7 +75,12 @@ const ANONYMOUS_CALLS_PER_SECOND: u32 = 100;
 ///
 /// # Errors
 /// The controller cannot start, for example because its data directory or a port is in use.
-pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
+/// Runs a controller until `shutdown`.
+pub fn run(config: Config, shutdown: CancellationToken) -> BoxFuture<'static, anyhow::Result<()>> {
+    Box::pin(serve(config, shutdown))
+}
+
+async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
     raise_open_file_limit();
     if let Some(endpoint) = &config.otlp {
         traces::init(endpoint, "drigs-controller", config.id)?;
@@ -111,7 +117,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let services =
         services.mount(discovery::routes(started.clients.clone(), config.listen, config.http));
     let services = services.mount(drigs_client::rpc::machines::routes(machines.clone()));
-    let serving = tokio::spawn(server::serve(
+    let serving = drigs_client::spawn(server::serve(
         listener,
         services,
         tls.clone(),
@@ -130,11 +136,11 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     // axum passes a listener's own address type to the handlers only through `tap_io`.
     let web = axum::serve(HttpListener::new(http, tls, look_up_uids).tap_io(|_| ()), app)
         .with_graceful_shutdown(stopping.clone().cancelled_owned());
-    let web = tokio::spawn(web.into_future());
+    let web = drigs_client::spawn(web.into_future());
     let (leading, upgrading) = (started.leading, started.upgrading);
     let counting =
-        tokio::spawn(count_leader_changes(raft.clone(), started.metrics, stopping.clone()));
-    let snapshots = tokio::spawn(snapshots::run(
+        drigs_client::spawn(count_leader_changes(raft.clone(), started.metrics, stopping.clone()));
+    let snapshots = drigs_client::spawn(snapshots::run(
         raft.clone(),
         config.data_dir.join("snapshots"),
         config.snapshot_every.to_duration(),
@@ -144,7 +150,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     info!(id = config.id, listen = %config.listen, http = %config.http, "controller started");
     // The machine agent renews the certificate of a managed controller.
     if let Some(tls) = config.tls.filter(|_| !machines.is_managed()) {
-        tokio::spawn(stopping.clone().run_until_cancelled_owned(tls.monitor_expiry()));
+        drigs_client::spawn(stopping.clone().run_until_cancelled_owned(tls.monitor_expiry()));
     }
 
     shutdown.cancelled().await;
@@ -169,7 +175,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     }
     if let Some(traces) = traces::traces() {
         // `finish` has its own timeout.
-        let _ = tokio::task::spawn_blocking(|| traces.finish()).await;
+        let _ = drigs_client::spawn_blocking(|| traces.finish()).await;
     }
     let closed = raft.shutdown().await;
     recorder.finish().await;

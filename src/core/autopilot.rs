@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::model::Collect as _;
 use uuid::Uuid;
 
 /// A controller in the Raft membership, as the leader sees it.
@@ -57,7 +58,7 @@ pub fn next_change(leader: u64, members: &[Member], spares: &[Spare]) -> Option<
     use Health::{Broken, Dead, Leaving, Ready, Waiting};
     let select = |is_voter: bool, health: &[Health]| -> BTreeSet<u64> {
         let matches = |it: &&Member| it.is_voter == is_voter && health.contains(&it.health);
-        members.iter().filter(matches).map(|it| it.id).collect()
+        members.iter().filter(matches).map(|it| it.id).into_set()
     };
     let voters = select(true, &[Ready, Waiting, Dead, Broken, Leaving]);
     let (staying, ready_voters) = (select(true, &[Ready, Waiting]), select(true, &[Ready]));
@@ -74,7 +75,7 @@ pub fn next_change(leader: u64, members: &[Member], spares: &[Spare]) -> Option<
         None => {
             let deferred = *wanted.difference(&voters).last()?;
             let interim = wanted.iter().map(|id| if *id == deferred { leader } else { *id });
-            Some(interim.collect()).filter(|it| *it != voters).map(Change::SetVoters)
+            Some(interim.into_set()).filter(|it| *it != voters).map(Change::SetVoters)
         }
     };
 
@@ -91,7 +92,7 @@ pub fn next_change(leader: u64, members: &[Member], spares: &[Spare]) -> Option<
     }
     if ready_learners.len() >= vacancies {
         let promoted = ready_learners.into_iter().take(vacancies);
-        return set_voters(staying.into_iter().chain(promoted).collect());
+        return set_voters(staying.into_iter().chain(promoted).into_set());
     }
     if learners.len() < vacancies
         && let Some(spare) = spare

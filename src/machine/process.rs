@@ -20,7 +20,7 @@ pub fn termination() -> io::Result<CancellationToken> {
     let token = CancellationToken::new();
     for kind in [SignalKind::terminate(), SignalKind::interrupt()] {
         let (mut signals, token) = (signal(kind)?, token.clone());
-        tokio::spawn(async move { signals.recv().await.map(|()| token.cancel()) });
+        drigs_client::spawn(async move { signals.recv().await.map(|()| token.cancel()) });
     }
     Ok(token)
 }

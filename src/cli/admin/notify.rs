@@ -12,7 +12,7 @@ use drigs_client::api::{
     notify::{MAX_URL_LEN, printable_name},
 };
 use drigs_core::level::WEBHOOK_FORMATS;
-use drigs_core::model::{DestinationSettings, UserName, WebhookFormat};
+use drigs_core::model::{Collect as _, DestinationSettings, UserName, WebhookFormat};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum NotifyAction {
@@ -111,8 +111,8 @@ async fn set(args: SetArgs, session: &mut Session<'_>) -> Result<String, Failure
             "send the URL on standard input, because other users can see command lines: drigs notify set NAME < FILE",
         ));
     }
-    let users = users.into_iter().map(UserName::new).collect();
-    let admins = admins.into_iter().collect();
+    let users = users.into_iter().map(UserName::new).into_set();
+    let admins = admins.into_set();
     let settings = DestinationSettings { all_users, users, alerts, from, domains, admins, format };
     settings.check(&name).map_err(|error| Failure::usage(error.to_string()))?;
     // An older controller would ignore the format.

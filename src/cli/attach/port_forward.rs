@@ -236,9 +236,9 @@ impl<'a> Forwarder<'a> {
 }
 
 async fn forward_stdio(stream: Duplex) -> Result<(), ApiError> {
-    let _sending = AbortOnDropHandle::new(tokio::spawn(send_stdin(stream.share())));
+    let _sending = AbortOnDropHandle::new(drigs_client::spawn(send_stdin(stream.share())));
     let output = stream.share();
-    let writing = tokio::task::spawn_blocking(move || -> io::Result<()> {
+    let writing = drigs_client::spawn_blocking(move || -> io::Result<()> {
         while let Some(data) = block_on(output.recv()).map_err(io::Error::other)? {
             console::write_all(rustix::stdio::stdout(), &data)?;
         }

@@ -124,7 +124,7 @@ impl Step {
             };
             let socket = self.local.clone().filter(|(own, _)| *own == node).map(|(_, name)| name);
             let running = link.run(self.client.clone(), self.attempt, socket);
-            LinkHandle { instructions, task: AbortOnDropHandle::new(tokio::spawn(running)) }
+            LinkHandle { instructions, task: AbortOnDropHandle::new(drigs_client::spawn(running)) }
         })
     }
 }

@@ -18,6 +18,7 @@ use crate::Failure;
 use drigs_client::api::Api as _;
 use drigs_client::rpc::{auth::invalid_token, client::Client, discovery, join::is_local};
 use drigs_client::telemetry::print_stderr;
+use drigs_core::model::Sort as _;
 
 const CONTROLLERS_KEY: &str = "controllers:";
 // These two are YAML comments, because older versions reject unknown keys.
@@ -206,8 +207,8 @@ impl Addresses {
         for (address, answer) in all.iter().zip(answers) {
             let known = self.url_of(address);
             let Ok(Ok(http)) = answer else {
-                self.controllers.sort_by_key(|it| it == address);
-                self.urls.sort_by_key(|it| Some(it) == known.as_ref());
+                self.controllers.order_by_key(|it| it == address);
+                self.urls.order_by_key(|it| Some(it) == known.as_ref());
                 continue;
             };
             if !self.controllers.contains(address) {

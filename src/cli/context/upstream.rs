@@ -260,7 +260,7 @@ impl Upstream {
         let mut current = self.current.subscribe();
         let stream = self.open(address).await?;
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        tokio::spawn(async move {
+        drigs_client::spawn(async move {
             tokio::select! {
                 _ = connection => {}
                 _ = current.changed() => {}

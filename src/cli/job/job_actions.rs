@@ -10,7 +10,7 @@ use crate::{Failure, Session, context::pages};
 use drigs_client::api::{
     ApiError, ErrorKind, JobAction, JobFilter, JobView, MAX_CANCELLED, TargetRef, TaskFilter,
 };
-use drigs_core::model::{JobId, StateSet, TaskId, TaskState, UserName};
+use drigs_core::model::{JobId, Sort as _, StateSet, TaskId, TaskState, UserName};
 
 #[derive(Args, Clone, Debug)]
 pub struct RequeueArgs {
@@ -105,7 +105,7 @@ pub(crate) async fn cancel_in_batches(
     session: &Session<'_>,
 ) -> BTreeSet<JobId> {
     let mut cancelled = BTreeSet::new();
-    jobs.sort_by_key(|(owner, _)| *owner);
+    jobs.order_by_key(|(owner, _)| *owner);
     let owners = jobs.chunk_by(|one, other| one.0 == other.0).filter(|it| it.len() >= MIN_BATCH);
     for batch in Vec::from_iter(owners.flat_map(|it| it.chunks(MAX_CANCELLED))) {
         let (owner, ids) = (batch[0].0.clone(), batch.iter().map(|(_, id)| *id).collect());
@@ -166,7 +166,7 @@ pub async fn release(args: JobTargets, session: &mut Session<'_>) -> Result<(), 
 pub async fn requeue(args: RequeueArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     // A job is submitted after the jobs that it depends on, which must be requeued first.
     let mut targets = args.targets;
-    targets.sort_by_key(|target| target.job());
+    targets.order_by_key(|target| target.job());
     let states: Vec<TaskState> = args.states.into_iter().flat_map(StateSet::iter).collect();
     let action = if states.is_empty() {
         JobAction::Requeue

@@ -10,7 +10,7 @@ use crate::job::lookup::JobArg;
 use crate::screen::csv;
 use crate::{Cell, Failure, Format, Screen, Session, Table};
 use drigs_client::api::{MAX_PAGE_SIZE, TargetRef, TaskFilter, TaskView};
-use drigs_core::model::{Millis, counted};
+use drigs_core::model::{Collect as _, Millis, Sort as _, counted};
 
 /// Maximum number of tasks, which all must be in memory to be sorted.
 const MAX_TASKS: usize = 100_000;
@@ -51,7 +51,7 @@ enum Key<'a> {
 pub async fn run(args: ResultsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let targets = JobArg::resolve_all(&args.jobs.unwrap_or(vec![JobArg::Last]), session).await?;
     let tasks = fetch(&targets, session).await?;
-    let keys = Vec::from_iter(BTreeSet::from_iter(tasks.iter().flat_map(Key::all_of)));
+    let keys = Vec::from_iter(tasks.iter().flat_map(Key::all_of).into_set());
     let mut rows = Vec::from_iter(&tasks);
     warn(&tasks, &keys, &mut session.screen);
     if let Some(name) = &args.sort {
@@ -62,7 +62,7 @@ pub async fn run(args: ResultsArgs, session: &mut Session<'_>) -> Result<(), Fai
                 "--sort: no task has a result or parameter `{name}`; {hint}{known}"
             ))
         })?;
-        rows.sort_by(|a, b| compare(key.value(a), key.value(b), args.reverse));
+        rows.order_by(|a, b| compare(key.value(a), key.value(b), args.reverse));
     }
     let screen = &mut session.screen;
     if keys.len() > MAX_COLUMNS && !matches!(screen.format, Format::Json | Format::Yaml) {

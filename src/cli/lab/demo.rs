@@ -14,8 +14,8 @@ use crate::lab::{layout::Layout, processes::Processes};
 use drigs_client::api::{Api, Consistency, LogRequest, SubmitRequest, TaskFilter, TaskView};
 use drigs_client::rpc::client::Client;
 use drigs_core::model::{
-    Array, GpuRequest, IdempotencyKey, IndexSet, JobId, JobSpec, Request, TaskId, TaskState,
-    UserName,
+    Array, Collect as _, GpuRequest, IdempotencyKey, IndexSet, JobId, JobSpec, Request, TaskId,
+    TaskState, UserName,
 };
 use futures::StreamExt;
 
@@ -49,7 +49,7 @@ pub async fn run(
 
     let (stop, stopped) = watch::channel(false);
     let submitters: Vec<_> = (0..SUBMITTERS)
-        .map(|number| tokio::spawn(submit_until(demo.clone(), number, stopped.clone())))
+        .map(|number| drigs_client::spawn(submit_until(demo.clone(), number, stopped.clone())))
         .collect();
     tokio::time::sleep(Duration::from_millis(500)).await;
     let leader = demo.leader().await?;
@@ -282,8 +282,7 @@ impl Demo {
             let times = files.get(&submission.name).copied().unwrap_or(0);
             ensure!(times == 1, "job {} ran {times} times instead of once", submission.job);
         }
-        let jobs: std::collections::BTreeSet<JobId> =
-            acknowledged.iter().map(|it| it.job).collect();
+        let jobs = acknowledged.iter().map(|it| it.job).into_set();
         ensure!(
             jobs.len() == acknowledged.len(),
             "demo failed: two different submissions got the same job ID"

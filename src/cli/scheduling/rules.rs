@@ -7,7 +7,8 @@ use crate::{Cell, Failure, Screen, Session, Table};
 use drigs_client::api::ErrorKind;
 use drigs_client::spec;
 use drigs_core::model::{
-    HalfLife, Millis, Policy, Reservation, RuleChange, Rules, UserName, WorkerId, counted,
+    Collect as _, HalfLife, Millis, Policy, Reservation, RuleChange, Rules, UserName, WorkerId,
+    counted,
 };
 
 #[derive(Args, Clone, Debug)]
@@ -227,7 +228,7 @@ pub async fn reserve(args: ReserveArgs, session: &mut Session<'_>) -> Result<(),
     for worker in &args.workers {
         workers.insert(worker_id(worker, session).await?);
     }
-    let users = args.users.iter().map(|user| UserName::from(user.as_str())).collect();
+    let users = args.users.iter().map(|user| UserName::from(user.as_str())).into_set();
     let booking = Reservation { workers, users, from, until };
     session.api.change_rules(RuleChange::Book { name: name.clone(), booking }).await?;
     let screen = &mut session.screen;

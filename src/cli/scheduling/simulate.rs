@@ -17,7 +17,9 @@ use serde::Serialize;
 
 use crate::{Failure, Screen, Session, Table, scheduling::rules::half_life, screen::progress};
 use drigs_client::spec;
-use drigs_core::model::{Millis, PlacementRule, Policy, QueueOrder, counted, text::decode};
+use drigs_core::model::{
+    Millis, PlacementRule, Policy, QueueOrder, Sort as _, counted, text::decode,
+};
 use drigs_core::replay::{self, Filled, Machine, Replay, Report, Trace, UserReport, WaitBySize};
 
 #[derive(Args, Clone, Debug)]
@@ -297,7 +299,7 @@ fn by_user(
     for ((name, _), users) in policies.iter().zip(reports) {
         rows.extend(users.into_iter().map(|report| UserResult { policy: name.clone(), report }));
     }
-    rows.sort_by(|one, other| one.report.user.cmp(&other.report.user));
+    rows.order_by(|one, other| one.report.user.cmp(&other.report.user));
     session.screen.show(&rows, |screen| {
         Table::new(&rows)
             .column("~USER", |it| &it.report.user)

@@ -1,5 +1,6 @@
 //! Converts JSON output to CSV.
 
+use drigs_core::model::Sort as _;
 use serde_json::{Map, Value};
 
 /// Formats an array as one row per element, and any other value as a single row.
@@ -44,7 +45,7 @@ pub fn from_rows(rows: impl Iterator<Item = Vec<String>>) -> String {
 /// Returns the column names, with names and IDs first.
 fn columns(fields: &Map<String, Value>) -> Vec<&str> {
     let mut names: Vec<&str> = fields.keys().map(String::as_str).collect();
-    names.sort_by_key(|name| !matches!(*name, "name" | "job_id" | "worker_id" | "device_id"));
+    names.order_by_key(|name| !matches!(*name, "name" | "job_id" | "worker_id" | "device_id"));
     names
 }
 

@@ -49,10 +49,7 @@ impl Screen<'_> {
     ) -> Result<(), Failure> {
         let text = match self.format {
             Format::Table | Format::Wide => table(self),
-            Format::Json => {
-                let value = json::to_value(view);
-                serde_json::to_string_pretty(&value).expect("a JSON value always serializes") + "\n"
-            }
+            Format::Json => format!("{:#}\n", json::to_value(view)),
             Format::Yaml => serde_saphyr::to_string(&json::to_value(view))
                 .map_err(|error| Failure::failed(format!("cannot write YAML: {error}")))?,
             Format::Csv => csv::text(&json::to_released_value(view), self.header),

@@ -10,7 +10,7 @@ use crate::context::saved_login::SavedLogin;
 use crate::{Failure, attach::outage::RetryingClient, code};
 use drigs_client::rpc::client::Client;
 use drigs_client::telemetry::{print_stderr, sanitize::sanitize};
-use drigs_core::model::{Timestamp, UserName};
+use drigs_core::model::UserName;
 
 /// The cluster's name in `SLURM_CLUSTER_NAME` and in the output of commands.
 pub const CLUSTER_NAME: &str = "drigs";
@@ -78,10 +78,7 @@ pub fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
-pub fn now() -> Timestamp {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    Timestamp(since.map_or(0, |since| since.as_millis() as u64))
-}
+pub use drigs_client::wall_clock as now;
 
 /// Reads a file that an option names, such as a host list.
 ///

@@ -6,8 +6,8 @@ use crate::Failure;
 use crate::context::platform::{NO_EXPORT_ALL, Platform};
 use crate::slurm::options::{Opt, Options, Program};
 use crate::slurm::{variables, wrapper};
-use drigs_core::model::JobSpec;
 use drigs_core::model::submit_context::{self, CONDA_PREFIX, Export, VIRTUAL_ENV, Variables};
+use drigs_core::model::{Collect as _, JobSpec};
 
 /// Variables that select the submitter's GPUs. The worker sets them for the job's own GPUs.
 const GPU_VARIABLES: [&str; 3] =
@@ -25,14 +25,14 @@ pub struct Exported {
 pub fn select(options: &Options, token: Option<&str>) -> Result<Exported, Failure> {
     let mut shell: Variables = env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-        .collect();
+        .into_map();
     let list = options.text(Opt::Export).unwrap_or("ALL");
     let items = split(list);
     let has = |keyword: &str| items.iter().any(|item| item.eq_ignore_ascii_case(keyword));
     if has("ALL") && (has("NONE") || has("NIL")) {
         return Err(options.invalid(Opt::Export, "ALL and NONE conflict; use only one"));
     }
-    let mut assigned: Variables = items.iter().filter_map(|item| assignment(item)).collect();
+    let mut assigned: Variables = items.iter().filter_map(|item| assignment(item)).into_map();
     let from_file = options.parse(Opt::ExportFile, read_file)?;
     let is_all = has("ALL") && (from_file.is_none() || options.has(Opt::Export));
     assigned.extend(from_file.into_iter().flatten());
@@ -84,7 +84,7 @@ fn encode(mut shell: Variables, assigned: &Variables, token: Option<&str>) -> Va
     submit_context::capture(&mut env, &shell, Export::All);
     // The exported `PATH` already selects the Python environment.
     env.retain(|name, _| name != VIRTUAL_ENV && name != CONDA_PREFIX);
-    let captured: Variables = submit_context::captured(&env).collect();
+    let captured: Variables = submit_context::captured(&env).into_map();
     let is_users = |name: &String| {
         let is_own_slurm_variable = name.starts_with("SLURM_") && !variables::is_descriptive(name);
         (is_own_slurm_variable || assigned.contains_key(name)) && !name.starts_with("DRIGS_")
@@ -146,7 +146,7 @@ fn read_file(name: &str) -> Result<Variables, String> {
         .map_err(|error| format!("cannot read `{name}`: {error}"))?;
     match text.len() > JobSpec::MAX_SIZE {
         true => Err(format!("`{name}` is larger than the limit of 1 MiB")),
-        false => Ok(text.split('\0').filter_map(assignment).collect()),
+        false => Ok(text.split('\0').filter_map(assignment).into_map()),
     }
 }
 

@@ -7,7 +7,9 @@ use crate::slurm::nodes::{self, Node};
 use crate::slurm::resources::{Demand, Shape};
 use drigs_client::api::{Api, ApiError, Consistency, ErrorKind, GpuView, QueueView, WorkerView};
 use drigs_client::spec::Draft;
-use drigs_core::model::{MilliCpus, NodeRequirements, QueueName, UserName, WorkerName};
+use drigs_core::model::{
+    Collect as _, MilliCpus, NodeRequirements, QueueName, UserName, WorkerName,
+};
 
 /// The cluster's workers and queues.
 #[derive(Default)]
@@ -84,7 +86,7 @@ impl Inventory {
         let suitable = |shape: &Shape, must_be_free: bool| {
             let fit =
                 eligible.iter().filter(|(worker, gpus)| fits(worker, *gpus, shape, must_be_free));
-            fit.map(|(worker, _)| worker.name.as_str()).collect::<BTreeSet<&str>>()
+            fit.map(|(worker, _)| worker.name.as_str()).into_set()
         };
         let has_enough = |shape: &Shape, must_be_free: bool| {
             let names = suitable(shape, must_be_free);

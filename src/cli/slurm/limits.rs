@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::Failure;
 use crate::slurm::context::warn;
 use crate::slurm::options::{Opt, Options};
+use drigs_core::model::Collect as _;
 
 const RESOURCES: [(&str, Resource); 10] = [
     ("AS", Resource::As),
@@ -47,7 +48,7 @@ impl Limits {
             None => name != "MEMLOCK" && (name, limit) != ("NOFILE", Some(DEFAULT_OPEN_FILES)),
         };
         let soft = RESOURCES.map(|(name, resource)| (name.to_owned(), getrlimit(resource).current));
-        let soft = soft.into_iter().filter(|(name, limit)| is_selected(name, *limit)).collect();
+        let soft = soft.into_iter().filter(|(name, limit)| is_selected(name, *limit)).into_map();
         Ok(Limits { soft, is_requested })
     }
 

@@ -17,7 +17,7 @@ use rustix::fs::{Access, access};
 
 use crate::slurm::context::variable;
 use drigs_core::model::submit_context::bash::{Bash, bash_env};
-use drigs_core::model::submit_context::script::ScriptCommand;
+use drigs_core::model::{Collect as _, submit_context::script::ScriptCommand};
 
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of bytes that the kernel reads of a `#!` line.
@@ -53,7 +53,7 @@ pub fn environment() -> io::Result<BTreeMap<OsString, OsString>> {
         let (name, value) = entry.split_at(entry.iter().position(|byte| *byte == b'=')?);
         Some((OsStr::from_bytes(name).to_owned(), OsStr::from_bytes(&value[1..]).to_owned()))
     };
-    Ok(bytes.split(|byte| *byte == 0).skip(1).filter_map(pair).collect())
+    Ok(bytes.split(|byte| *byte == 0).skip(1).filter_map(pair).into_map())
 }
 
 /// Whether a command starts bash as a login shell, as for a script with `#!/bin/bash -l`.

@@ -20,7 +20,7 @@ use drigs_client::spec::{drigs_directive, sbatch::directives::header};
 use drigs_client::telemetry::{print_stderr, sanitize::sanitize};
 use drigs_core::model::submit_context::STDIN_SCRIPT;
 use drigs_core::model::submit_context::script::{ScriptCommand, normalize};
-use drigs_core::model::{Bytes, JobId, JobSpec, TaskState};
+use drigs_core::model::{Bytes, Collect as _, JobId, JobSpec, TaskState};
 
 /// Timeout of one long poll for the job's end.
 const POLL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -98,7 +98,7 @@ fn missing_output_directories(options: &Options) -> BTreeSet<PathBuf> {
         .filter(|directory| !directory.is_empty() && !directory.contains('%'))
         .map(|directory| working_dir.join(directory.replace('\\', "")))
         .filter(|directory| matches!(directory.try_exists(), Ok(false)))
-        .collect()
+        .into_set()
 }
 
 /// Reads the script from `--wrap`, from the named file, or else from standard input.

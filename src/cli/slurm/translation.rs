@@ -12,8 +12,8 @@ use drigs_client::api::{Api, Consistency};
 use drigs_client::spec::{self, Begin, Draft, Nodes, Span, sbatch::getopt::Setting};
 use drigs_core::level::TMP_DISK;
 use drigs_core::model::{
-    Batch, Bytes, JobSpec, MAX_LISTED_WORKERS, MilliCpus, StdioFiles, Steps, UserName, WorkerName,
-    is_default,
+    Batch, Bytes, Collect as _, JobSpec, MAX_LISTED_WORKERS, MilliCpus, StdioFiles, Steps,
+    UserName, WorkerName, is_default,
 };
 
 /// The Slurm options, such as `--comment`, that are saved as job annotations named after the option.
@@ -205,7 +205,7 @@ impl Translation {
         let (excluded, unknown) = inventory.find_workers(excluded);
         // An excluded worker may join later. The controller warns about names that it does not know.
         let excluded = excluded.into_iter().chain(unknown.into_iter().map(WorkerName::new));
-        self.draft.exclude.get_or_insert_with(|| excluded.collect());
+        self.draft.exclude.get_or_insert_with(|| excluded.into_set());
         self.batch.nodes.required = required;
         Ok(())
     }

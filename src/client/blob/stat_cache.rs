@@ -4,7 +4,7 @@
 //! run ends depends only on names and sizes, so an upload has the same hash with and without the cache.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fs::Metadata,
     os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
     sync::Arc,
@@ -18,7 +18,7 @@ use super::error::Result;
 use super::format::{self, ChunkRef, REF_LEN};
 use super::tree::Store;
 use crate::api::blob::{MAX_BATCH_CHUNKS, MAX_CHUNK_SIZE};
-use drigs_core::model::BlobHash;
+use drigs_core::model::{BlobHash, Collect as _};
 
 /// The chunks of each run, by a hash of its files' names, sizes and stamps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -116,11 +116,11 @@ impl StatCache {
     /// The store cannot be asked.
     pub async fn usable(&self, files: &[Stamped], store: &Store) -> Result<StatCache> {
         let known = runs(files).filter_map(|run| self.0.get_key_value(&key(run)?));
-        let mut usable = StatCache(known.map(|(key, chunks)| (*key, chunks.clone())).collect());
+        let mut usable = StatCache(known.map(|(key, chunks)| (*key, chunks.clone())).into_map());
         let hashes: Vec<BlobHash> = usable.chunks().map(|it| it.hash).collect();
         let queries = hashes.chunks(MAX_BATCH_CHUNKS).map(|it| store.missing(it.to_vec()));
         let answers = stream::iter(Vec::from_iter(queries)).buffered(CONCURRENT_QUERIES).boxed();
-        let missing = BTreeSet::from_iter(answers.try_concat().await?);
+        let missing = answers.try_concat().await?.into_set();
         usable.0.retain(|_, chunks| !chunks.iter().any(|it| missing.contains(&it.hash)));
         Ok(usable)
     }

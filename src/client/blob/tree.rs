@@ -334,7 +334,7 @@ async fn fetch_index(store: Store, index: ChunkRef) -> Result<Vec<ChunkRef>> {
 /// Fetches and verifies a chunk. The request runs as a task, so that it does not time out or block its connection while a slow
 /// reader is not polling.
 async fn fetch(store: Store, hash: BlobHash) -> Result<Bytes> {
-    let request = AbortOnDropHandle::new(tokio::spawn(store.get(hash)));
+    let request = AbortOnDropHandle::new(crate::spawn(store.get(hash)));
     let chunk = request.await.map_err(|_| Error::Cancelled)??;
     if BlobHash::of(&chunk) != hash {
         return Err(Error::Corrupt(format!(

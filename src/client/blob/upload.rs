@@ -139,7 +139,7 @@ fn send_all<'a>(
     // A query runs as a task, so that it does not time out while the writes are busy.
     let ask = |batch: Batch| {
         let query = store.missing(batch.chunks.keys().copied().collect());
-        AbortOnDropHandle::new(tokio::spawn(query)).map(|missing| (batch, missing))
+        AbortOnDropHandle::new(crate::spawn(query)).map(|missing| (batch, missing))
     };
     let mut answers = ReceiverStream::new(batches).map(ask).buffered(CONCURRENT_QUERIES).boxed();
     Box::pin(async move {

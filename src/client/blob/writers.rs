@@ -1,6 +1,7 @@
 //! Finds the files that processes have open or mapped for writing. Such a file can be unfinished, and can change without a new
 //! [`Stamp`](super::Stamp). Only the processes that the caller may inspect in `/proc` are seen, and of those only `pids` if that is given.
 
+use drigs_core::model::Collect as _;
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::OsStr,
@@ -14,7 +15,7 @@ pub type Files<'a> = BTreeSet<(u64, &'a OsStr)>;
 
 /// Returns the inode numbers of the open files, and for each whether all its writers only append.
 pub fn open(files: &Files<'_>, pids: Option<&[i32]>) -> BTreeMap<u64, bool> {
-    let names = BTreeSet::from_iter(files.iter().map(|it| it.1));
+    let names = files.iter().map(|it| it.1).into_set();
     let inspect = |process: &Path, link: fs::DirEntry| {
         // The link's permissions show the descriptor's access mode.
         link.metadata().ok().filter(|it| it.mode() & 0o200 != 0)?;
@@ -50,7 +51,7 @@ pub fn mapped(files: &Files<'_>, pids: Option<&[i32]>) -> BTreeSet<u64> {
     };
     let maps = processes(files, pids).filter_map(|it| fs::read(it.join("maps")).ok());
     maps.flat_map(|it| Vec::from_iter(it.split(|byte| *byte == b'\n').filter_map(inspect)))
-        .collect()
+        .into_set()
 }
 
 fn processes(files: &Files<'_>, pids: Option<&[i32]>) -> impl Iterator<Item = PathBuf> + use<> {

@@ -17,6 +17,7 @@ use crate::rpc::{
     convert::{self, Failure},
     transport::{self, CONNECTION_WINDOW, MAX_HTTP2_FRAME, SLOW_LINK_TIMEOUT, STREAM_WINDOW},
 };
+use drigs_core::model::Sort as _;
 
 /// The addresses, token and TLS settings for connecting to the controllers. Clones share the list of addresses.
 #[derive(Clone, derive_more::Debug)]
@@ -85,7 +86,7 @@ impl Dialer {
         let known = self.addresses.lock();
         let others = known.members.iter().filter(|member| !known.seeds.contains(member));
         let mut all: Vec<String> = known.seeds.iter().chain(others).cloned().collect();
-        all.sort_by_key(|address| Some(address) != known.preferred.as_ref());
+        all.order_by_key(|address| Some(address) != known.preferred.as_ref());
         all
     }
 
@@ -178,7 +179,7 @@ pub async fn with_timeout<T>(
 
 impl hyper::rt::Executor<BoxFuture<'static, ()>> for CancellableExecutor {
     fn execute(&self, task: BoxFuture<'static, ()>) {
-        tokio::spawn(self.0.clone().run_until_cancelled_owned(task));
+        crate::spawn(self.0.clone().run_until_cancelled_owned(task));
     }
 }
 

@@ -19,7 +19,7 @@ use crate::rpc::{
     server::{Services, credentials},
     transport::MESSAGE_LIMIT,
 };
-use drigs_core::model::AttemptId;
+use drigs_core::model::{AttemptId, Collect as _};
 
 /// Timeout for sending or fetching a secrets encryption key between controllers. It is shorter than the time that a follower waits
 /// for the leader to answer a forwarded call.
@@ -71,7 +71,9 @@ pub async fn fetch(dialer: &Dialer, attempt: AttemptId) -> Result<SecretValues, 
             Ok(reply) => {
                 dialer.prefer(&address);
                 let values = reply.values.into_iter();
-                return Ok(values.map(|(name, value)| (name, SecretValue(value.into()))).collect());
+                return Ok(values
+                    .map(|(name, value)| (name, SecretValue(value.into())))
+                    .into_map());
             }
             // Even after a definite refusal, ask the others: this controller's state may lag behind.
             Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Conflict) => {
@@ -119,7 +121,7 @@ impl JobSecrets for Service {
         let attempt = AttemptId::from_proto(call.into_inner(), "attempt");
         let attempt = attempt.map_err(|error| to_status(&error.into()))?;
         let values = self.0.fetch(caller, attempt).await.map_err(|error| to_status(&error))?;
-        let values = values.into_iter().map(|(name, value)| (name, value.to_proto())).collect();
+        let values = values.into_iter().map(|(name, value)| (name, value.to_proto())).into_map();
         Ok(Response::new(proto::SecretValues { values }))
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use crate::spec::value::Parsed;
 use drigs_core::model::{
-    Condition, Dependencies, Dependency, DependencyKind, JobId, JobSpec, MAX_LISTED_WORKERS,
-    TaskId, WorkerName, text::whole_number,
+    Collect as _, Condition, Dependencies, Dependency, DependencyKind, JobId, JobSpec,
+    MAX_LISTED_WORKERS, TaskId, WorkerName, text::whole_number,
 };
 
 /// Parses dependencies such as `afterok:12:13.2,aftercorr:14,singleton`. A job or task id alone means `afterok`.
@@ -72,7 +72,7 @@ pub fn worker_names(text: &str) -> Parsed<BTreeSet<WorkerName>> {
     for item in text.split(is_separator).map(str::trim) {
         add_names(&mut names, item).ok_or_else(error)?;
     }
-    Ok(names.into_iter().map(WorkerName::new).collect())
+    Ok(names.into_iter().map(WorkerName::new).into_set())
 }
 
 /// Adds one worker name to `names`, or all names of a pattern such as `gpu[01-03]`. Returns `None` if `item` is invalid or the list

@@ -10,7 +10,7 @@ use crate::spec::{
     fields::FIELDS,
     node::{self, Node, Value},
 };
-use drigs_core::model::JobSpec;
+use drigs_core::model::{Collect as _, JobSpec, Sort as _};
 
 /// Parses a job file. `file` is the name used in errors.
 ///
@@ -80,7 +80,7 @@ fn read_section(
     let mut entries: Vec<_> = section.entries()?.iter().collect();
     entries.retain(|(name, ..)| !name.starts_with("x-"));
     // The command for an `entrypoint` string depends on `args`.
-    entries.sort_by_key(|(name, ..)| name == "entrypoint");
+    entries.order_by_key(|(name, ..)| name == "entrypoint");
     let mut seen = BTreeMap::new();
     for (name, span, node) in entries {
         if !known.contains(&name.as_str()) {
@@ -176,5 +176,5 @@ pub fn to_job_file(spec: &JobSpec) -> Json {
 pub fn changed_keys(spec: &JobSpec) -> BTreeMap<&'static str, Json> {
     let defaults: Vec<_> = written_keys(&JobSpec::default()).collect();
     let is_set = |value: &Json| !value.is_null() && *value != serde_json::json!({});
-    written_keys(spec).filter(|entry| is_set(&entry.1) && !defaults.contains(entry)).collect()
+    written_keys(spec).filter(|entry| is_set(&entry.1) && !defaults.contains(entry)).into_map()
 }

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, fs::File, io::Read as _, path::Path};
 
+use drigs_core::model::Collect as _;
 use toml::{Table, Value};
 
 pub const PYPROJECT: &str = "pyproject.toml";
@@ -33,7 +34,7 @@ impl Source for Path {
                     + if it.file_type().ok()?.is_dir() { "/" } else { "" },
             )
         };
-        entries.filter_map(name).collect()
+        entries.filter_map(name).into_set()
     }
 
     fn read(&self, name: &str, limit: u64) -> Result<Option<Vec<u8>>, String> {

@@ -7,7 +7,9 @@ use drigs_core::model::submit_context::{
     SCRIPT, SUBMIT_DIR,
     script::{self, ScriptCommand},
 };
-use drigs_core::model::{Backend, BlobHash, IdempotencyKey, IndexSet, JobSpec, Launcher};
+use drigs_core::model::{
+    Backend, BlobHash, Collect as _, IdempotencyKey, IndexSet, JobSpec, Launcher,
+};
 
 /// A job to repeat: all of it, or one task.
 #[derive(Clone, Copy, Debug)]
@@ -168,7 +170,7 @@ impl Rerun<'_> {
             }
             (Some(index), Some(sweep)) => {
                 let values = sweep.values(index).into_iter();
-                base.sweep = values.map(|(name, value)| (name, vec![value])).collect();
+                base.sweep = values.map(|(name, value)| (name, vec![value])).into_map();
                 base.array = None;
             }
             (Some(index), None) => array.indices = IndexSet::from_range(index, index),

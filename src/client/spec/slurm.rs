@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::spec::shell::Commands;
-use drigs_core::model::JobSpec;
+use drigs_core::model::{Collect as _, JobSpec, Sort as _};
 
 /// The `#SBATCH` settings that have no DRIGS flag.
 #[derive(Clone, Debug, Default)]
@@ -97,7 +97,7 @@ impl Slurm {
             set.push((TASKS, tasks.to_string()));
             set.extend(each.map(|each| ("SLURM_NTASKS_PER_NODE", each.to_string())));
         }
-        set.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+        set.into_iter().map(|(name, value)| (name.to_owned(), value)).into_map()
     }
 }
 
@@ -126,7 +126,7 @@ pub fn warnings(text: &str) -> Vec<(usize, String)> {
             warnings.extend(warning.map(|warning| (number, warning)));
         }
     }
-    warnings.sort_by_key(|(line, _)| *line);
+    warnings.order_by_key(|(line, _)| *line);
     warnings
 }
 

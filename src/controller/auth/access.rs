@@ -13,7 +13,9 @@ use drigs_client::api::{
     Answer, Api, ApiError, Call, CallInfo, Consistency, ErrorKind, Handler, Reply, SubmitRequest,
     Submitted,
 };
-use drigs_core::model::{Role, Timestamp, TokenName, UserName, submit_context, text::shorten};
+use drigs_core::model::{
+    Role, Sort as _, Timestamp, TokenName, UserName, submit_context, text::shorten,
+};
 
 /// An authenticated client.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
@@ -122,7 +124,8 @@ impl Access {
         self.redact(&mut reply);
         if let Reply::ListServices(list) = &mut reply {
             // A client that looks for a service by its name takes the first.
-            list.services.sort_by_key(|it| (it.name.clone(), Some(&it.user) != self.caller.user()));
+            list.services
+                .order_by_key(|it| (it.name.clone(), Some(&it.user) != self.caller.user()));
         }
         Ok(reply.interrupted_by(until_invalid(self.check)))
     }

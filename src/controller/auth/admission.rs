@@ -337,7 +337,7 @@ fn count_call<K: Ord + Clone + fmt::Display>(
 }
 
 async fn user_name(uid: u32) -> Result<UserName, ApiError> {
-    let lookup = tokio::task::spawn_blocking(move || account_name(uid));
+    let lookup = drigs_client::spawn_blocking(move || account_name(uid));
     let Ok(Ok(name)) = tokio::time::timeout(ACCOUNT_LOOKUP_TIMEOUT, lookup).await else {
         let message =
             format!("looking up the account of uid {uid} timed out: check `getent passwd {uid}`");

@@ -269,7 +269,7 @@ fn split(meta: &ObjectMeta) -> Option<(Namespace, &str)> {
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, ApiError> {
-    tokio::task::spawn_blocking(work).await.map_err(unavailable)?.map_err(failed)
+    drigs_client::spawn_blocking(work).await.map_err(unavailable)?.map_err(failed)
 }
 
 /// Converts a storage I/O error to an API error. Also logs it, because the client never sees the error if the operation succeeds on

@@ -18,7 +18,7 @@ use drigs_client::api::{
     blob::{ChunkStore, Scope, no_such_chunk},
     offline::ChunkSource,
 };
-use drigs_core::model::{BlobHash, UserName};
+use drigs_core::model::{BlobHash, Collect as _, UserName};
 
 /// Writes the state backup file `state` to `out`, followed by the chunks of job data that it refers to. Returns the number of
 /// stored directory trees that are incomplete because a chunk is lost.
@@ -38,11 +38,11 @@ pub async fn write(state: &Path, source: ChunkSource, out: &mut dyn Write) -> an
         while let Some(batch) = batches.next().await {
             let batch = if_stored(batch)?;
             is_complete &= batch.is_some();
-            let hashes: BTreeSet<_> = batch
+            let hashes = batch
                 .into_iter()
                 .flatten()
                 .filter(|hash| !written.contains(&(namespace, *hash)))
-                .collect();
+                .into_set();
             let chunks =
                 stream::iter(&hashes).map(|hash| store.get(*hash)).buffered(CONCURRENT_READS);
             let mut chunks = chunks.zip(stream::iter(&hashes));

@@ -29,7 +29,7 @@ use drigs_client::api::{
     ApiError, ErrorKind,
     blob::{MAX_BATCH_CHUNKS, MAX_PAUSE, StorageStatus},
 };
-use drigs_core::model::{BlobHash, Bytes, JobId, UserName};
+use drigs_core::model::{BlobHash, Bytes, Collect as _, JobId, UserName};
 
 /// A handle for triggering and pausing this controller's garbage collection and chunk repair, and for reading their status.
 pub struct Maintenance {
@@ -232,7 +232,7 @@ impl Collector {
         // The order matters: begin the collection, start a new epoch, read the references, delete.
         repository.index().begin_collection();
         let peers = self.node.peers.clone();
-        let members = BTreeSet::from_iter(peers.members());
+        let members = peers.members().into_set();
         let (mut marks, known) = (Marks::default(), self.roots());
         self.mark(&known, &mut marks).await;
         let garbage = find_garbage(repository, &marks, expiry).await;
@@ -245,7 +245,7 @@ impl Collector {
             self.mark(&added, &mut marks).await;
             // A root chunk that seemed lost may be on a controller that was not asked.
             peers.catch_up().await?;
-            if members != BTreeSet::from_iter(peers.members()) {
+            if members != peers.members().into_set() {
                 return Err(unavailable(
                     "the set of controllers changed during garbage collection, so the collection was aborted; retry",
                 ));
@@ -305,7 +305,7 @@ impl Collector {
         let roots = self.roots();
         failures.retain(|root, _| roots.contains(root));
         let missing = failures.values().map(|(missing, _)| missing).sum();
-        self.publish(Some(missing), &failures.keys().cloned().collect());
+        self.publish(Some(missing), &failures.keys().cloned().into_set());
         let mut errors = failures.into_values().map(|(_, error)| error);
         errors.find(|error| error.kind != ErrorKind::NotFound).map_or(Ok(()), Err)
     }
@@ -318,7 +318,7 @@ impl Collector {
                 blobs
                     .filter(|(_, it)| damaged.contains(&(it.owner.clone(), it.tree.root)))
                     .map(|(key, _)| key.job)
-                    .collect()
+                    .into_set()
             });
             jobs.extend(all.into_iter().take(MAX_REPORTED_JOBS));
             warn!(
@@ -333,7 +333,7 @@ impl Collector {
     }
 
     fn roots(&mut self) -> BTreeSet<Root> {
-        let roots = BTreeSet::from_iter(self.node.peers.replica.raft.read(walk::roots));
+        let roots = self.node.peers.replica.raft.read(walk::roots).into_set();
         self.listings.retain(&roots);
         roots
     }

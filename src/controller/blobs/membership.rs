@@ -22,6 +22,7 @@ use drigs_client::api::{
     ApiError, ErrorKind, MemberAction,
     blob::{ChunkHold, is_incomplete, still_copying},
 };
+use drigs_core::model::Collect as _;
 
 /// Tracks the background copy of job data that precedes a Raft membership change. The copy continues between the client's retries
 /// of that change.
@@ -84,8 +85,8 @@ impl Transfer {
     /// listed in `copied` are skipped.
     fn start(node: &Arc<Node>, voters: &BTreeSet<NodeId>, copied: BTreeSet<Root>) -> Transfer {
         let (node, targets) = (node.clone(), voters.clone());
-        let task = tokio::spawn(async move {
-            let roots = BTreeSet::from_iter(node.peers.replica.raft.read(walk::roots));
+        let task = drigs_client::spawn(async move {
+            let roots = node.peers.replica.raft.read(walk::roots).into_set();
             let copies = stream::iter(&roots - &copied)
                 .map(|root| copy_tree(node.clone(), targets.clone(), root).boxed());
             copies.buffer_unordered(CONCURRENT_TREES).try_collect::<()>().await?;

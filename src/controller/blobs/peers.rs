@@ -12,7 +12,7 @@ use drigs_client::api::{
 };
 use drigs_client::rpc::blob::PeerClient;
 use drigs_core::level::{PACK_FILES, REMOTE_LEVEL};
-use drigs_core::model::BlobChange;
+use drigs_core::model::{BlobChange, Collect as _, Sort as _};
 use drigs_core::state::Command;
 
 pub struct Peers {
@@ -56,14 +56,14 @@ impl Peers {
     }
 
     pub fn voters(&self) -> BTreeSet<NodeId> {
-        self.replica.raft.status().members.iter().filter(|it| it.voter).map(|it| it.id).collect()
+        self.replica.raft.status().members.iter().filter(|it| it.voter).map(|it| it.id).into_set()
     }
 
     /// Returns the ids of all controllers. Those to which the connection has failed come last.
     pub fn members(&self) -> Vec<NodeId> {
         let mut members: Vec<_> =
             self.replica.raft.members().borrow().clone().into_iter().collect();
-        members.sort_by_cached_key(|(_, address)| self.client.has_failed(address));
+        members.order_by_key(|(_, address)| self.client.has_failed(address));
         members.into_iter().map(|(id, _)| id).collect()
     }
 

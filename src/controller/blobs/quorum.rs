@@ -17,7 +17,7 @@ use drigs_client::api::{
     Answer, ApiError, ErrorKind,
     blob::{ChunkHold, Operation, Response, no_such_chunk, unexpected_response},
 };
-use drigs_core::model::{BlobHash, UserName};
+use drigs_core::model::{BlobHash, Collect as _, Sort as _, UserName};
 
 /// Reads and writes one user's chunks on a set of controllers. A chunk is durable when a majority of the set stores it.
 #[derive(Clone)]
@@ -77,7 +77,7 @@ impl Quorum {
             let Response::Missing { hashes, .. } = response else {
                 return Err(unexpected_response());
             };
-            for hash in BTreeSet::from_iter(hashes) {
+            for hash in hashes.into_set() {
                 *lacking.entry(hash).or_default() += 1;
             }
         }
@@ -113,7 +113,7 @@ impl Quorum {
     /// Chooses which error to report when a request did not succeed on a majority of the controllers. The error is permanent only
     /// if so many controllers refused permanently that no retry can reach a majority.
     fn explain(&self, mut errors: Vec<ApiError>) -> ApiError {
-        errors.sort_by_key(|error| match error.kind {
+        errors.order_by_key(|error| match error.kind {
             ErrorKind::Unavailable => 2,
             ErrorKind::Overloaded => 1,
             _ => 0,

@@ -27,7 +27,7 @@ use drigs_client::api::{
     ApiError,
     blob::{ChunkHold, full, over_quota},
 };
-use drigs_core::model::{BlobHash, Bytes, UserName};
+use drigs_core::model::{BlobHash, Bytes, Collect as _, UserName};
 
 pub struct Repository {
     backend: Backend,
@@ -202,7 +202,7 @@ impl Repository {
         let permit = self.batches.clone().acquire_owned().await.map_err(unavailable)?;
         let (this, owner) = (self.clone(), owner.clone());
         // File writes cannot be cancelled, so their locks and bookkeeping must outlive a cancelled request.
-        let writing = tokio::spawn(async move {
+        let writing = drigs_client::spawn(async move {
             let _guards = (permit, this.deletion.read().await);
             this.write_batch(&owner, chunks, purpose).await
         });
@@ -286,7 +286,8 @@ impl Repository {
         purpose: Purpose,
     ) -> Result<(), ApiError> {
         let namespace = Namespace::of(owner);
-        let named = blocking(|| Ok(chunks.into_iter().map(|it| (BlobHash::of(&it), it)).collect()));
+        let named =
+            blocking(|| Ok(chunks.into_iter().map(|it| (BlobHash::of(&it), it)).into_map()));
         let mut chunks: BTreeMap<BlobHash, bytes::Bytes> = named.await?;
         let (hold, uploaded_at) = match purpose {
             Purpose::Upload { .. } => (ChunkHold::Upload, Some(Instant::now())),

@@ -34,7 +34,7 @@ use drigs_client::rpc::{
     account::current_user, blob::PeerClient, connector::Connector, dialer::Dialer,
 };
 use drigs_core::model::{
-    AttemptId, BlobChange, BlobCommit, Epoch, Problem, Role, TreeRef, UserName, WorkerId,
+    AttemptId, BlobChange, BlobCommit, Epoch, Problem, Role, Sort as _, TreeRef, UserName, WorkerId,
 };
 use drigs_core::scheduler::preparation;
 use drigs_core::state::{Command, State};
@@ -78,7 +78,7 @@ impl Storage {
             Peers { replica, client, location: config.location.clone(), commits: Arc::default() };
         let node = Arc::new(Node::new(peers, config, metrics));
         let (maintenance, work) = Maintenance::new(node.clone());
-        tokio::spawn(stopping.clone().run_until_cancelled_owned(work));
+        drigs_client::spawn(stopping.clone().run_until_cancelled_owned(work));
         let service = Service {
             node,
             maintenance,
@@ -314,7 +314,7 @@ impl Service {
         };
         let mut controllers =
             join_all(self.node.peers.members().into_iter().map(ask)).await.concat();
-        controllers.sort_by_key(|status| status.controller);
+        controllers.order_by_key(|status| status.controller);
         Response::Status { controllers }
     }
 

@@ -70,7 +70,7 @@ impl Verified {
     /// protection, so that deleting the upload frees its space at once. If the call fails, the chunks are merely kept longer.
     pub fn finish_upload(self) {
         let Verified { quorum, hashes, .. } = self;
-        tokio::spawn(tokio::time::timeout(MAX_IDLE, async move {
+        drigs_client::spawn(tokio::time::timeout(MAX_IDLE, async move {
             for batch in hashes.chunks(MAX_BATCH_CHUNKS) {
                 let _ = quorum.hold(batch.to_vec(), ChunkHold::Release).await;
             }
@@ -112,7 +112,7 @@ impl Verification {
         let result = async move { verify_within(&node, &owner, root, limit).await };
         let result = result.boxed().shared();
         let pending = result.clone();
-        let task = tokio::spawn(async move {
+        let task = drigs_client::spawn(async move {
             let Ok(verified) = pending.await else { return };
             tokio::time::sleep(PICKUP_TIMEOUT).await;
             *verified.commits.lock() = None;

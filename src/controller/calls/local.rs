@@ -40,7 +40,7 @@ use drigs_client::api::{
     Answer, ApiError, BackupStream, Call, ErrorKind, GpuView, Reply, SharedHandler, StatusView,
     WorkerView,
 };
-use drigs_core::model::Problem;
+use drigs_core::model::{Collect as _, Problem};
 use drigs_core::scheduler::standings;
 
 #[derive(Debug)]
@@ -256,7 +256,7 @@ impl LocalApi {
         let reachable = cluster.members.iter().filter(|it| it.reachable == Some(true)).count();
         let down = cluster.members.iter().filter(|it| it.reachable == Some(false));
         StatusView {
-            problems: self.problems(&down.map(|it| it.id).collect(), &self.list_gpus()),
+            problems: self.problems(&down.map(|it| it.id).into_set(), &self.list_gpus()),
             leader: raft.living_leader().await,
             cluster_id: cluster.cluster_id,
             controllers: cluster.members.len() as u32,

@@ -14,8 +14,8 @@ use drigs_client::api::{
     WorkerView,
 };
 use drigs_core::model::{
-    Attempt, Bytes, Ending, Gpu, GpuHealth, GpuUsage, Job, JobId, Link, Millis, Mode, Task, TaskId,
-    TaskState, TaskStatus, Timestamp, Token, TokenName, VramGuard, Worker, WorkerId,
+    Attempt, Bytes, Collect as _, Ending, Gpu, GpuHealth, GpuUsage, Job, JobId, Link, Millis, Mode,
+    Task, TaskId, TaskState, TaskStatus, Timestamp, Token, TokenName, VramGuard, Worker, WorkerId,
 };
 use drigs_core::scheduler::{MeasuredVram, Reasons, View};
 use drigs_core::state::{State, TaskCounts};
@@ -42,7 +42,7 @@ pub fn scheduler_view(state: &State, term: Option<&Term>, now: Timestamp) -> Vie
                 .iter()
                 .filter(|(_, worker)| worker.is_connected())
                 .map(|(id, _)| *id)
-                .collect(),
+                .into_set(),
         },
     }
 }

@@ -119,7 +119,7 @@ impl ControllerServices {
         let replica = Replica { raft: raft.clone(), terms: terms.clone(), clock: clock.clone() };
         if storage.is_some() {
             let preparing = preparer::run(replica.clone(), planner.clone(), sessions.clone());
-            tokio::spawn(stopping.clone().run_until_cancelled_owned(preparing));
+            drigs_client::spawn(stopping.clone().run_until_cancelled_owned(preparing));
         }
         let storage = Storage::start(
             storage,
@@ -169,9 +169,9 @@ impl ControllerServices {
         let services = failover::mount(services, Arc::new(renewer.clone()));
         if let Some(dialer) = dialer {
             let fencer = Fencer { raft: raft.clone(), dialer, renewer };
-            tokio::spawn(fencer.run(terms.clone(), stopping.clone()));
+            drigs_client::spawn(fencer.run(terms.clone(), stopping.clone()));
         }
-        let leading = tokio::spawn(leader::run(
+        let leading = drigs_client::spawn(leader::run(
             raft.clone(),
             lease,
             clock,
@@ -180,7 +180,7 @@ impl ControllerServices {
             terms_sender,
             stopping.clone(),
         ));
-        let upgrading = tokio::spawn(upgrade::run(raft, terms, stopping.clone()));
+        let upgrading = drigs_client::spawn(upgrade::run(raft, terms, stopping.clone()));
         ControllerServices {
             services,
             leading,

@@ -314,7 +314,7 @@ impl Endpoint {
         Ok(Connection {
             sender,
             stream,
-            _driver: AbortOnDropHandle::new(tokio::spawn(driver.with_upgrades())),
+            _driver: AbortOnDropHandle::new(drigs_client::spawn(driver.with_upgrades())),
         })
     }
 

@@ -60,7 +60,7 @@ impl Bodies {
                 .map(|it: Named| it.model)
                 .map_err(|error| format!("invalid query: {error}")),
             1..=MAX_INLINE_BYTES => model_in_body(body, boundary),
-            _ => tokio::task::spawn_blocking(|| model_in_body(body, boundary))
+            _ => drigs_client::spawn_blocking(|| model_in_body(body, boundary))
                 .await
                 .map_err(|error| Problem::new(ErrorKind::Internal, error.to_string()))?,
         };

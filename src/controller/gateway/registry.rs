@@ -18,7 +18,9 @@ use crate::raft::Raft;
 use crate::workers::relay::Relay;
 use drigs_client::api::services::{ServiceList, ServiceView, path_prefix};
 use drigs_client::api::{ApiError, ErrorKind};
-use drigs_core::model::{self, AttemptId, Job, JobId, PartStatus, Timestamp, UserName};
+use drigs_core::model::{
+    self, AttemptId, Collect as _, Job, JobId, PartStatus, Sort as _, Timestamp, UserName,
+};
 use drigs_core::state::State;
 
 /// Minimum time between two scans of the cluster state for services.
@@ -179,7 +181,7 @@ impl Registry {
         relay: &Relay,
     ) -> (Arc<Endpoint>, AbortOnDropHandle<()>) {
         let endpoint = Arc::new(Endpoint::new(target, relay.clone(), self.load.clone()));
-        (endpoint.clone(), AbortOnDropHandle::new(tokio::spawn(endpoint.monitor())))
+        (endpoint.clone(), AbortOnDropHandle::new(drigs_client::spawn(endpoint.monitor())))
     }
 }
 
@@ -230,7 +232,7 @@ fn group<K: Ord>(state: &State, key: fn(&Member) -> Option<K>) -> BTreeMap<K, Ve
     for (key, member) in state.services().filter_map(|it| Some((key(&it)?, it))) {
         groups.entry(key).or_default().push(member);
     }
-    groups.values_mut().for_each(|jobs| jobs.sort_by_key(|(id, ..)| *id));
+    groups.values_mut().for_each(|jobs| jobs.order_by_key(|(id, ..)| *id));
     groups
 }
 
@@ -273,12 +275,12 @@ fn sleepers(state: &State) -> BTreeMap<JobId, JobState> {
                 Some(AttemptId { task: *task, number: row.attempt()?.number })
             })
         };
-        let awake = live().filter(|it| !job.is_asleep(it.task.index)).collect();
+        let awake = live().filter(|it| !job.is_asleep(it.task.index)).into_set();
         let has_slept =
             state.tasks_of(id).any(|(_, it)| model::Sleep::began(it, state.counters.now).is_some());
-        Some((id, JobState { version, has_slept, live: live().collect(), awake }))
+        Some((id, JobState { version, has_slept, live: live().into_set(), awake }))
     };
-    state.services().filter_map(describe).collect()
+    state.services().filter_map(describe).into_map()
 }
 
 /// Returns the tasks of a job that can receive requests: those that run on their first node, and are not asleep or being stopped.

@@ -15,7 +15,7 @@ use crate::{
 use drigs_client::api::{
     Consistency, EventCursor, EventFilter, EventPage, EventView, MAX_PAGE_SIZE, TargetRef,
 };
-use drigs_core::model::{ClusterEvent, Timestamp};
+use drigs_core::model::{ClusterEvent, Sort as _, Timestamp};
 
 /// Maximum time for which a long-polling request waits for new events.
 const MAX_TIMEOUT: Duration = Duration::from_secs(30);
@@ -137,7 +137,7 @@ impl EventFeed {
         page.next.own.insert(id, if records.len() == limit { last } else { last.max(latest) });
         page.events.extend(records.into_iter().map(event_rows::view));
         // The stable sort keeps log order for events with the same time.
-        page.events.sort_by_key(|event| event.happened_at);
+        page.events.order_by_key(|event| event.happened_at);
         page
     }
 
@@ -234,7 +234,7 @@ fn read_stored(db: &HistoryDb, query: &EventQuery) -> Result<Stored, store::Erro
 
 /// Sorts events by cursor, removes those that were found twice, and keeps the first or the last `limit` of them.
 fn select(mut events: Vec<StoredEvent>, keep_first: bool, limit: usize) -> Vec<StoredEvent> {
-    events.sort_by_key(|event| event.cursor);
+    events.order_by_key(|event| event.cursor);
     events.dedup_by_key(|event| event.cursor);
     if !keep_first {
         events.drain(..events.len().saturating_sub(limit));
@@ -320,7 +320,7 @@ pub fn merge(page: &mut EventPage, others: Vec<(NodeId, EventPage)>, limit: Opti
         }
     }
     page.events.extend(by_time.into_values().flatten().chain(records));
-    page.events.sort_by_key(|event| event.happened_at);
+    page.events.order_by_key(|event| event.happened_at);
     if let Some(limit) = limit {
         page.events.drain(..page.events.len().saturating_sub(limit));
     }

@@ -12,8 +12,8 @@ use drigs_client::api::{
     metrics::{JobUsageFilter, JobUsageReport, MetricsFilter, MetricsReport},
 };
 use drigs_core::model::{
-    Attempt, AttemptId, AttemptUsage, JobId, JobUsage, Metrics, TaskId, Timestamp, UsageTotal,
-    WorkerId,
+    Attempt, AttemptId, AttemptUsage, JobId, JobUsage, Metrics, Sort as _, TaskId, Timestamp,
+    UsageTotal, WorkerId,
 };
 use drigs_core::state::{Rejection, State};
 
@@ -69,7 +69,7 @@ impl LiveMetrics {
         let count = count + running.len() as u64;
         running.iter().for_each(|part| total += part.into());
         rows.extend(running);
-        rows.sort_by_key(|part| (part.attempt, part.node));
+        rows.order_by_key(|part| (part.attempt, part.node));
         rows.truncate(limit as usize);
         Ok(MetricsReport { more: count.saturating_sub(rows.len() as u64), attempts: rows, total })
     }
@@ -105,7 +105,7 @@ impl LiveMetrics {
             jobs.entry(row.job_id).and_modify(|job| job.total += row.total).or_insert(row);
         }
         let mut rows: Vec<JobUsage> = jobs.into_values().collect();
-        rows.sort_by_key(|row| Reverse((row.total.gpu_hours_asked, row.total.cpu_hours)));
+        rows.order_by_key(|row| Reverse((row.total.gpu_hours_asked, row.total.cpu_hours)));
         let more = omitted + rows.len().saturating_sub(limit as usize) as u64;
         rows.truncate(limit as usize);
         Ok(JobUsageReport { since_at: since, until_at: until, rows, total, more })

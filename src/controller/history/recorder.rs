@@ -58,8 +58,9 @@ impl Recorder {
         started.context("cannot start the thread that stores history")?;
         feed.audit.continue_after_restart();
         let stopping = CancellationToken::new();
-        let sampler = tokio::spawn(record_utilization(feed.clone(), api, clock, metrics.clone()));
-        let writer = tokio::spawn(record_events(feed, metrics, stopping.clone()));
+        let sampler =
+            drigs_client::spawn(record_utilization(feed.clone(), api, clock, metrics.clone()));
+        let writer = drigs_client::spawn(record_events(feed, metrics, stopping.clone()));
         Ok(Recorder { writer, sampler, stopping })
     }
 

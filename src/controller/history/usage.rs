@@ -8,7 +8,7 @@ use crate::{
     history::{History, meter::Meter},
 };
 use drigs_client::api::{ApiError, UsageFilter, UsageReport, UsageRow};
-use drigs_core::model::{Job, Usage, UsageBy, quarter_from, quarter_of};
+use drigs_core::model::{Collect as _, Job, Sort as _, Usage, UsageBy, quarter_from, quarter_of};
 
 /// Maximum number of users, queues or job names that a usage report sums separately. If there are more, those with the least
 /// usage appear only in the total.
@@ -53,7 +53,7 @@ pub(crate) async fn report(
     let mut rows: Vec<UsageRow> =
         sums.groups.into_iter().map(|(name, usage)| UsageRow { name, usage }).collect();
     let size = |row: &UsageRow| (row.usage.gpu_hours_asked, row.usage.cpu_hours);
-    rows.sort_by(|one, other| size(other).cmp(&size(one)).then(one.name.cmp(&other.name)));
+    rows.order_by(|one, other| size(other).cmp(&size(one)).then(one.name.cmp(&other.name)));
     rows.truncate(filter.limit as usize);
     let mut report = UsageReport {
         since_at: since,
@@ -81,7 +81,7 @@ fn key_of(job: &Job, by: UsageBy) -> &str {
 /// Adds the GPU utilization from another controller's usage report to `report`. Each controller has measurements only for the
 /// periods in which it was the leader.
 pub fn add_others(report: &mut UsageReport, other: UsageReport) {
-    let groups = other.rows.into_iter().map(|row| (row.name, row.usage)).collect();
+    let groups = other.rows.into_iter().map(|row| (row.name, row.usage)).into_map();
     add_measured(report, &groups, other.total);
 }
 

@@ -3,7 +3,9 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use super::traffic::{Traffic, Use};
-use drigs_core::model::{AttemptId, IndexSet, Job, JobId, Service, Sleep, TaskId, Timestamp};
+use drigs_core::model::{
+    AttemptId, IndexSet, Job, JobId, Service, Sleep, Sort as _, TaskId, Timestamp,
+};
 use drigs_core::state::{Command, State};
 
 /// An unfinished task of a service that sleeps.
@@ -119,7 +121,7 @@ fn tasks_for(service: &Service, requests: u32) -> usize {
 fn to_wake(mut asleep: Vec<Replica>, count: usize) -> IndexSet {
     // A drained attempt stops first. Otherwise frequent requests could keep its GPUs from the job for which it went to sleep.
     asleep.retain(|it| it.attempt.is_none_or(|(_, used)| used.requests > 0));
-    asleep.sort_by_key(|it| (it.attempt.is_none(), it.slept_at.is_none(), it.index));
+    asleep.order_by_key(|it| (it.attempt.is_none(), it.slept_at.is_none(), it.index));
     indices(&asleep, count)
 }
 
@@ -131,7 +133,7 @@ fn to_sleep(mut awake: Vec<Replica>, kept: usize) -> IndexSet {
         unplaced.min(awake.len().saturating_sub(kept)) + count_ready(&awake).saturating_sub(kept);
     // A start that is interrupted, such as a long download, might never finish.
     awake.retain(|it| it.starting_since.is_none());
-    awake.sort_by_key(|it| (it.attempt.map(|(_, used)| used.requests), Reverse(it.index)));
+    awake.order_by_key(|it| (it.attempt.map(|(_, used)| used.requests), Reverse(it.index)));
     indices(&awake, count)
 }
 

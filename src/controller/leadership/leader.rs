@@ -123,7 +123,7 @@ impl Leader {
         clock.catch_up(raft.read(|state| state.counters.now));
         let term = Arc::new(Term::new(number, raft.clone(), fence, clock.steady(), *lease, ended));
         // A task of its own, so that assignments are sent while the next round is planned.
-        tokio::spawn(term.clone().wake_sessions());
+        drigs_client::spawn(term.clone().wake_sessions());
         terms.send_replace(Some(term.clone()));
         let end = self.reconcile_loop(&term).await;
         term.ended.cancel();

@@ -1,15 +1,16 @@
 //! Pure functions that compute the leader's next commands. They depend only on the current state, so a new leader needs no
 //! recovery step.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::{autoscaler, left_out};
 use crate::workers::lease::{Lease, Leases};
 use drigs_core::level::WORKER_FAULTS_LEVEL;
 use drigs_core::model::{
     AllocatedNode, Assignment, Attempt, AttemptId, AttemptReport, Backend, BlobChange, BlobKind,
-    Capabilities, EndReason, Hold, Job, JobSpec, LostAfter, Master, Millis, Part, PartStatus,
-    Phase, RenewalGrant, RunLease, StopReason, Timestamp, Worker, WorkerId, submit_context,
+    Capabilities, Collect as _, EndReason, Hold, Job, JobSpec, LostAfter, Master, Millis, Part,
+    PartStatus, Phase, RenewalGrant, RunLease, Sort as _, StopReason, Timestamp, Worker, WorkerId,
+    submit_context,
 };
 use drigs_core::scheduler::{
     Destinations, Planner, View, handover, has_other_gpus, may_try_elsewhere,
@@ -96,13 +97,13 @@ pub fn view(state: &State, leases: &Leases, now: Timestamp) -> View {
     let awaited = state.workers.iter().filter(is_awaited);
     View {
         now,
-        in_touch: state.workers.keys().copied().filter(in_touch).collect(),
+        in_touch: state.workers.keys().copied().filter(in_touch).into_set(),
         unwell: leases.readings.unhealthy().clone(),
-        low_disk: leases.readings.low_disk().map(|(id, cause)| (id, cause.clone())).collect(),
+        low_disk: leases.readings.low_disk().map(|(id, cause)| (id, cause.clone())).into_map(),
         leading_since: leases.leading_since(),
         lease: leases.lease().length,
         vram: leases.readings.vram().clone(),
-        countdowns: awaited.map(|(id, worker)| (*id, leases.countdown(*id, worker))).collect(),
+        countdowns: awaited.map(|(id, worker)| (*id, leases.countdown(*id, worker))).into_map(),
         idle: autoscaler::idle(state, &leases.traffic, now),
     }
 }
@@ -114,7 +115,7 @@ pub fn commands_for(state: &State, worker: WorkerId, reports: &[AttemptReport]) 
     let reconnect = row.map(|row| Command::ReconnectWorker { worker, epoch: row.epoch });
     let mut reports: Vec<&AttemptReport> = reports.iter().collect();
     // Ended attempts go first, because they free the capacity that prefetched attempts start in.
-    reports.sort_by_key(|report| !matches!(report.phase, Phase::Ended(_)));
+    reports.order_by_key(|report| !matches!(report.phase, Phase::Ended(_)));
     let updates = reports.into_iter().flat_map(|report| {
         let end = command_for(state, worker, report);
         let requeue = match &end {
@@ -213,7 +214,7 @@ pub(crate) fn room_commands(
         (waits && job.hold.is_none() && !job.queued.is_empty()).then_some(attempt.task.job)
     });
     let hold = |job| Command::HoldJob { job, by: Hold::FOR_ROOM.into() };
-    BTreeSet::from_iter(jobs).into_iter().map(hold).chain(releases).collect()
+    jobs.into_set().into_iter().map(hold).chain(releases).collect()
 }
 
 /// Returns the command that lets a worker receive tasks again after the cluster was restored from a backup. Until then, the worker
@@ -294,7 +295,7 @@ fn command_for(state: &State, worker: WorkerId, report: &AttemptReport) -> Optio
 /// when the worker's reconnection is committed: by then, the proposal has either been applied or can no longer be.
 pub fn orders(state: &State, worker: WorkerId, lease: Lease) -> Option<Vec<Assignment>> {
     state.workers.get(&worker).filter(|row| row.is_connected())?;
-    let waiting: BTreeSet<AttemptId> = state.prefetched(worker).collect();
+    let waiting = state.prefetched(worker).into_set();
     let immediate = state.attempts_on(worker).filter(|attempt| !waiting.contains(attempt));
     let all = immediate.chain(state.prefetched(worker));
     Some(all.filter_map(|attempt| order(state, worker, attempt, lease)).collect())
@@ -464,7 +465,7 @@ pub fn pending_fences(
 /// of each controller.
 pub fn renewal_grant(worker: &Worker, members: &BTreeMap<u64, String>) -> RenewalGrant {
     let with_address = |id: &u64| Some((*id, members.get(id)?.clone()));
-    let controllers = worker.renewers.controllers.iter().filter_map(with_address).collect();
+    let controllers = worker.renewers.controllers.iter().filter_map(with_address).into_map();
     RenewalGrant { version: worker.renewers.version, controllers }
 }
 
@@ -473,7 +474,7 @@ pub fn renewal_grant(worker: &Worker, members: &BTreeMap<u64, String>) -> Renewa
 fn retire_jobs(state: &State, keep: usize, commands: &mut Vec<Command>) {
     let excess = state.finished_count().saturating_sub(keep);
     if excess > keep / 100 {
-        let jobs = state.finished().take(excess).map(|(_, job)| job).collect();
+        let jobs = state.finished().take(excess).map(|(_, job)| job).into_set();
         commands.push(Command::RetireJobs { jobs });
     }
 }

@@ -20,7 +20,7 @@ use crate::{
     },
 };
 use drigs_client::{api::services::TrafficReport, rpc::session::Report};
-use drigs_core::model::{Millis, Timestamp, WorkerId};
+use drigs_core::model::{Collect as _, Millis, Timestamp, WorkerId};
 use drigs_core::scheduler::preparation::Preparations;
 use drigs_core::state::{Command, Outcome};
 
@@ -142,7 +142,7 @@ impl Term {
     }
 
     pub(crate) fn record_traffic(&self, report: TrafficReport) {
-        let (members, now) = (self.raft.members().borrow().keys().copied().collect(), self.now());
+        let (members, now) = (self.raft.members().borrow().keys().copied().into_set(), self.now());
         self.change_leases(|leases| leases.traffic.record(report, members, now));
         self.replan.notify_one();
     }

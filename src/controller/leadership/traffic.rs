@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use drigs_client::api::services::{JobTraffic, TrafficReport};
-use drigs_core::model::{AttemptId, JobId, Millis, Timestamp};
+use drigs_core::model::{AttemptId, Collect as _, JobId, Millis, Timestamp};
 
 /// The time without a report after which the leader assumes that a gateway has no requests.
 pub const GATEWAY_TIMEOUT: Millis = Millis::from_secs(3);
@@ -34,7 +34,7 @@ impl Traffic {
 
     /// Records a gateway's report. `members` are the controllers that must report.
     pub fn record(&mut self, report: TrafficReport, members: BTreeSet<u64>, now: Timestamp) {
-        let jobs: BTreeMap<_, _> = report.jobs.into_iter().map(|it| (it.job, it)).collect();
+        let jobs = report.jobs.into_iter().map(|it| (it.job, it)).into_map();
         let before = Vec::from_iter(jobs.keys().map(|job| (*job, self.of_job(*job, now).requests)));
         self.reports.insert(report.controller, (now, jobs));
         self.reports.retain(|id, _| members.contains(id));

@@ -35,7 +35,7 @@ use drigs_client::api::{
 use drigs_core::autopilot::{Change, Health, next_change};
 use drigs_core::level::LAB_LEVEL;
 use drigs_core::model::lineage::{Relation, relation};
-use drigs_core::model::{Millis, Problem, ProblemKind};
+use drigs_core::model::{Collect as _, Millis, Problem, ProblemKind, Sort as _};
 use drigs_core::state::Command;
 
 /// The locks are taken in the order of their fields, and before that of the state.
@@ -95,7 +95,7 @@ impl Autopilot {
         });
         let this = autopilot.clone();
         let loops = async move { tokio::join!(this.run(), this.survey(), this.record()) };
-        tokio::spawn(stopping.clone().run_until_cancelled_owned(loops));
+        drigs_client::spawn(stopping.clone().run_until_cancelled_owned(loops));
         autopilot
     }
 
@@ -122,14 +122,14 @@ impl Autopilot {
         let mut orders = MachineOrders {
             cluster_id,
             is_leader,
-            members: members.iter().map(|it| (it.id, it.address.clone())).collect(),
+            members: members.iter().map(|it| (it.id, it.address.clone())).into_map(),
             feature_level: raft.read(|state| state.counters.feature_level),
             fresh_ids: raft.read(|state| fresh_ids(&state.counters)),
             ..MachineOrders::default()
         };
         let (mut registry, lineages) = (self.registry.lock(), self.lineages.lock());
         let named = |it: &Machine| Some((it.report.name.clone(), it.report.address.clone()?));
-        orders.names = registry.all().filter_map(named).collect();
+        orders.names = registry.all().filter_map(named).into_map();
         let rivals = lineages.rivals().filter_map(|it| it.address.clone());
         orders.candidates = orders.names.values().cloned().chain(rivals).collect();
         orders.contender = Some(lineages.own(raft, &self.host));
@@ -147,7 +147,7 @@ impl Autopilot {
         orders.retire_controller = is_outdated || report.controller.is_some_and(is_retired);
         orders.start_controller = starting.map(|it| it.id).filter(|_| report.controller.is_none());
         let mut keepers: Vec<&Machine> = registry.candidates().collect();
-        keepers.sort_by_key(|it| (role(it, &members) == MachineRole::Voter, &it.report.name));
+        keepers.order_by_key(|it| (role(it, &members) == MachineRole::Voter, &it.report.name));
         orders.take_backups =
             keepers.iter().take(BACKUP_MACHINES).any(|it| it.report.machine == report.machine);
         orders.upgrade = registry.get_mut(report.machine).and_then(|it| it.upgrade().cloned());
@@ -237,7 +237,7 @@ impl Autopilot {
             machines: self.registry.lock().all().collect(),
             members,
             down,
-            dead_in: progress.down_since.iter().map(dead_in).collect(),
+            dead_in: progress.down_since.iter().map(dead_in).into_map(),
             survey: progress.survey.as_ref().unwrap_or(&Survey::default()),
             level: self.replica.raft.read(|state| state.counters.feature_level),
             program: &self.host.program,
@@ -332,7 +332,7 @@ impl Autopilot {
         }
         let down = status.members.iter().filter(|it| it.id != status.id && !is_reachable(it));
         progress.down_since =
-            down.map(|it| (it.id, *progress.down_since.get(&it.id).unwrap_or(&now))).collect();
+            down.map(|it| (it.id, *progress.down_since.get(&it.id).unwrap_or(&now))).into_map();
         let (all, down) = (&status.members, status.unreachable());
         // No role changes before the first measurements.
         progress.survey.as_ref()?;
@@ -366,7 +366,7 @@ impl Autopilot {
     async fn set_voters(&self, voters: &BTreeSet<NodeId>) -> Result<(), ApiError> {
         let raft = &self.replica.raft;
         let members = raft.status().members;
-        let old: BTreeSet<NodeId> = members.iter().filter(|it| it.voter).map(|it| it.id).collect();
+        let old = members.iter().filter(|it| it.voter).map(|it| it.id).into_set();
         for id in &old - voters {
             self.secrets.prepare_member_change(&MemberAction::Remove { id }).await?;
         }

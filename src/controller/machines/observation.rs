@@ -9,6 +9,7 @@ use super::{health::Facts, registry::Machine};
 use crate::raft::{self, MAX_PROMOTION_LAG, NodeId};
 use drigs_client::api::machines::MachineRole;
 use drigs_core::autopilot::{Health, Member, Spare};
+use drigs_core::model::Sort as _;
 
 /// A controller that a machine was told to start, and that is no member yet.
 #[derive(Clone, Copy)]
@@ -66,7 +67,7 @@ pub fn spares(facts: &Facts<'_>, starting: Option<Starting>) -> Vec<Spare> {
     let mut machines: Vec<&Machine> = candidates(facts).filter(|it| !is_member(it)).collect();
     machines.retain(|it| facts.obstacles(it).is_empty());
     machines.retain(|it| failed_at(it).is_none_or(|at| at.elapsed() >= RETRY_AFTER));
-    machines.sort_by_key(|it| (!is_starting(it), failed_at(it), &it.report.name));
+    machines.order_by_key(|it| (!is_starting(it), failed_at(it), &it.report.name));
     let spare = |it: &Machine| Spare {
         machine: it.report.machine,
         is_ready: is_starting(it)

@@ -1,9 +1,6 @@
 //! The latest report of each machine.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -13,7 +10,10 @@ use drigs_client::api::{
     ApiError, ErrorKind,
     machines::{MachineReport, UpgradeOrder},
 };
-use drigs_core::{model::MachineRecord, state::State};
+use drigs_core::{
+    model::{Collect as _, MachineRecord},
+    state::State,
+};
 
 #[derive(Debug, Default)]
 pub struct Registry(BTreeMap<Uuid, Machine>);
@@ -88,7 +88,7 @@ impl Registry {
 
     fn drop_obsolete(&mut self, has_worker: impl Fn(Uuid) -> bool, members: &[Member]) {
         let heard = self.0.values().filter(|it| it.heard_at.is_some());
-        let taken: BTreeSet<String> = heard.filter_map(|it| it.report.address.clone()).collect();
+        let taken = heard.filter_map(|it| it.report.address.clone()).into_set();
         self.0.retain(|uuid, it| {
             it.is_replaced = it.heard_at.is_none() && taken.iter().any(|at| it.is_at(at));
             it.is_online() || has_worker(*uuid) || it.member(members).is_some()

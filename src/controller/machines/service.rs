@@ -28,7 +28,9 @@ use drigs_client::api::{
     },
 };
 use drigs_client::rpc::{admit::Credentials, machines::MachineHandler};
-use drigs_core::model::{Grant, Millis, Role, TokenChange, TokenHash, TokenName};
+use drigs_core::model::{
+    Collect as _, Grant, Millis, Role, Sort as _, TokenChange, TokenHash, TokenName,
+};
 
 pub struct MachineService {
     replica: Replica,
@@ -106,7 +108,7 @@ impl MachineService {
                 view.worker = Some(MachineWorker { heard_ms_ago: None, running: 0, fault });
             }
         }
-        views.sort_by(|a, b| a.report.name.cmp(&b.report.name));
+        views.order_by(|a, b| a.report.name.cmp(&b.report.name));
         Ok(views)
     }
 
@@ -244,7 +246,7 @@ impl MachineHandler for MachineService {
         }
         self.managed()?;
         self.replica.read_barrier().await?;
-        Ok(KeyFiles { files: self.secrets.key_file().await?.into_iter().collect() })
+        Ok(KeyFiles { files: self.secrets.key_file().await?.into_map() })
     }
 
     async fn list(&self, caller: Credentials, (): ()) -> Result<Vec<MachineView>, ApiError> {

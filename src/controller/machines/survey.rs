@@ -6,7 +6,7 @@ use futures::future::join_all;
 
 use crate::raft::NodeId;
 use drigs_client::{api::blob::StorageStatus, rpc::connector::Connector};
-use drigs_core::model::Bytes;
+use drigs_core::model::{Bytes, Collect as _};
 
 #[derive(Clone, Debug, Default)]
 pub struct Survey {
@@ -40,5 +40,5 @@ pub async fn check_ports(connector: &Connector, addresses: Vec<String>) -> BTree
         let is_open = connector.is_refused(&address, CONNECT_TIMEOUT).await;
         (address, is_open)
     };
-    join_all(addresses.into_iter().map(check)).await.into_iter().collect()
+    join_all(addresses.into_iter().map(check)).await.into_map()
 }

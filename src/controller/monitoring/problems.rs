@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::machines::Autopilot;
 use crate::raft::{Member, NodeId};
 use drigs_client::api::{GpuView, WorkerView};
-use drigs_core::model::{Problem, ProblemKind};
+use drigs_core::model::{Collect as _, Problem, ProblemKind};
 
 /// `down` are the controllers that do not answer. `of_jobs` comes from [`resource_problems`](super::resource_problems).
 pub fn list(
@@ -24,7 +24,7 @@ pub fn list(
     problems.extend(of_jobs);
     let explained =
         problems.iter().filter(|it| it.is(ProblemKind::Offline) || it.is(ProblemKind::Disk));
-    let explained: BTreeSet<String> = explained.filter_map(|it| it.machine.clone()).collect();
+    let explained = explained.filter_map(|it| it.machine.clone()).into_set();
     problems
         .extend(workers.iter().filter(|it| !explained.contains(&it.name)).filter_map(of_worker));
     problems.extend(gpus.iter().filter(|it| it.state == "QUARANTINED").map(of_gpu));

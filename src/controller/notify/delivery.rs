@@ -63,7 +63,7 @@ async fn lead(raft: &Raft, secrets: &Secrets, term: &Arc<Term>) {
         for key in current {
             senders.entry(key).or_insert_with_key(|(name, _)| {
                 let sender = Sender::new(name.clone(), raft.clone(), secrets.clone(), term.clone());
-                AbortOnDropHandle::new(tokio::spawn(sender.run()))
+                AbortOnDropHandle::new(drigs_client::spawn(sender.run()))
             });
         }
         if !due.is_empty() {

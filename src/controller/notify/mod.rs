@@ -43,7 +43,7 @@ impl Notifications {
     /// Delivers notifications whenever this controller is the leader, until `stopping`.
     pub fn start(self, stopping: &CancellationToken) {
         let deliver = delivery::run(self.replica, self.secrets);
-        tokio::spawn(stopping.clone().run_until_cancelled_owned(deliver));
+        drigs_client::spawn(stopping.clone().run_until_cancelled_owned(deliver));
     }
 
     pub fn list(&self) -> Vec<DestinationView> {

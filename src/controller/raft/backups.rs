@@ -54,12 +54,12 @@ impl Backups {
             runtime: Handle::current(),
         };
         let this = self.clone();
-        let writing = tokio::task::spawn_blocking(move || {
+        let writing = drigs_client::spawn_blocking(move || {
             let _guard = guard;
             this.write_backup(&mut out)
         });
         // The task exits when the backup completes, its error is delivered or the client disconnects.
-        tokio::spawn(async move {
+        drigs_client::spawn(async move {
             if let Ok(Err(error)) = writing.await {
                 let _ = chunks.send(Err(io::Error::other(error.to_string()))).await;
             }

@@ -22,6 +22,7 @@ use crate::raft::{
     state_machine::Core,
 };
 use drigs_client::rpc::proto::ProbeResponse;
+use drigs_core::model::Collect as _;
 
 pub struct Bootstrap {
     pub id: NodeId,
@@ -136,7 +137,7 @@ impl Bootstrap {
             let probe = async { self.network.peer(*id, address)?.probe(PEER_TIMEOUT).await };
             (*id, probe.await)
         });
-        join_all(probes).await.into_iter().collect()
+        join_all(probes).await.into_map()
     }
 
     /// Creates the cluster: stores its ID locally, then on the peers, and then writes the first log entry. This order lets a
@@ -148,8 +149,8 @@ impl Bootstrap {
         for (id, address) in self.peers.iter().filter(|(id, _)| **id != self.id) {
             self.network.peer(*id, address)?.join(&cluster_id, PEER_TIMEOUT).await?;
         }
-        let members: BTreeMap<NodeId, BasicNode> =
-            self.peers.iter().map(|(id, addr)| (*id, BasicNode { addr: addr.clone() })).collect();
+        let members =
+            self.peers.iter().map(|(id, addr)| (*id, BasicNode { addr: addr.clone() })).into_map();
         self.core.initialize(members).await?;
         Ok(cluster_id)
     }

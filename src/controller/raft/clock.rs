@@ -17,7 +17,7 @@ use rustix::time::{ClockId, clock_gettime};
 use tracing::{info, warn};
 
 use crate::raft::NodeId;
-use drigs_core::model::{Millis, Timestamp};
+use drigs_core::model::{Collect as _, Millis, Sort as _, Timestamp};
 
 /// This controller's estimate of cluster time: the latest time that a majority of the controllers' wall clocks have reached.
 /// Clones share one clock.
@@ -60,7 +60,7 @@ const MAX_SKEW_MS: u64 = 60_000;
 
 impl Clock {
     pub fn start() -> Self {
-        Clock::of(Arc::new(wall_clock), Arc::new(boot_time))
+        Clock::of(Arc::new(drigs_client::wall_clock), Arc::new(boot_time))
     }
 
     /// Creates a clock with custom time sources, which replace the system's wall clock and `CLOCK_BOOTTIME`.
@@ -141,7 +141,7 @@ impl Readings {
     fn log_skew(&mut self, ahead: u64) {
         let is_skewed =
             |id: &NodeId| self.offsets.get(id).is_some_and(|it| it.abs_diff(ahead) > MAX_SKEW_MS);
-        let skewed: BTreeSet<NodeId> = self.voters.iter().copied().filter(is_skewed).collect();
+        let skewed = self.voters.iter().copied().filter(is_skewed).into_set();
         for controller in skewed.difference(&self.skewed) {
             let offset = self.offsets[controller];
             let by = Millis(offset.abs_diff(ahead));
@@ -165,13 +165,8 @@ impl Readings {
 /// The clocks and the result are all given as offsets from this machine's `CLOCK_BOOTTIME`.
 fn quorum_time(voters: &BTreeSet<NodeId>, offsets: &BTreeMap<NodeId, u64>) -> Option<u64> {
     let mut times: Vec<u64> = voters.iter().filter_map(|id| offsets.get(id).copied()).collect();
-    times.sort_unstable_by_key(|time| std::cmp::Reverse(*time));
+    times.order_by_key(|time| std::cmp::Reverse(*time));
     times.get(voters.len() / 2).copied()
-}
-
-/// Reads this machine's wall clock. Unlike rustix, jiff goes through the C library, where tests can shift the time.
-pub(super) fn wall_clock() -> Timestamp {
-    Timestamp(u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default())
 }
 
 fn boot_time() -> Millis {

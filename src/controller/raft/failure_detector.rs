@@ -65,7 +65,7 @@ impl FailureDetector {
             return;
         }
         let this = self.clone();
-        tokio::spawn(async move {
+        drigs_client::spawn(async move {
             // An error means that the Raft core has stopped, so no election is needed.
             let _ = this.check_leader(peer).await;
             this.checking.store(false, Ordering::SeqCst);

@@ -4,11 +4,7 @@
 //! The controller also probes its own registered address. If another process answers there with the same ID, one data directory
 //! is a copy, and only the process that peers reach may vote.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use rand::RngExt as _;
 use tracing::error;
@@ -24,6 +20,7 @@ use crate::raft::{
 };
 use drigs_client::rpc::proto::{ProbeRequest, ProbeResponse};
 use drigs_core::level::FEATURE_LEVEL;
+use drigs_core::model::Collect as _;
 
 pub struct IdentityCheck {
     pub network: Network,
@@ -76,8 +73,7 @@ impl IdentityCheck {
             return None;
         }
         let own = hex_hash(&self.shared.hash_after(entry)?);
-        let voters: BTreeSet<NodeId> =
-            self.shared.stored().membership.membership().voter_ids().collect();
+        let voters = self.shared.stored().membership.membership().voter_ids().into_set();
         // Ignore other clusters, such as one restored at a member's address.
         let same = answers.iter().filter(|(id, found)| {
             voters.contains(id) && found.cluster_id == cluster_id && !found.compared_hash.is_empty()

@@ -11,6 +11,7 @@ use crate::raft::{
     state_machine::{Core, Shared, addresses},
     types::Metrics,
 };
+use drigs_core::model::Collect as _;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
@@ -50,7 +51,7 @@ pub async fn follow(
             // The metrics have no members until the Raft core has started.
             if members.voter_ids().next().is_some() {
                 network.book.update(addresses(members));
-                network.clock.set_voters(id, members.voter_ids().collect());
+                network.clock.set_voters(id, members.voter_ids().into_set());
             }
         }
         let now = leadership(&latest, id, &network.book);

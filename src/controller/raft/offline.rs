@@ -22,7 +22,6 @@ use uuid::Uuid;
 use crate::blocking::BlockingExecutor;
 use crate::raft::{
     NodeId,
-    clock::wall_clock,
     state_machine::StateMachine,
     types::{Encoded, Entry, Membership},
     wire,
@@ -36,6 +35,7 @@ use drigs_client::api::offline::{
     BackupView, LostMember, RecoveredView, RestoreRequest, RestoredView, SurvivorView,
 };
 use drigs_client::rpc::convert;
+use drigs_client::wall_clock;
 use drigs_core::level::FEATURE_LEVEL;
 use drigs_core::model::{Timestamp, lineage};
 use drigs_core::state::{Batch, Command};

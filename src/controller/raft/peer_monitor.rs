@@ -6,6 +6,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::raft::{NodeId, peers::Peers};
+use drigs_core::model::Collect as _;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -22,11 +23,9 @@ pub(super) async fn run(peers: Peers) {
             known = Some(BTreeSet::new());
             continue;
         };
-        let members: BTreeSet<NodeId> =
-            metrics.membership_config.membership().nodes().map(|(id, _)| *id).collect();
+        let members = metrics.membership_config.membership().nodes().map(|(id, _)| *id).into_set();
         let reached = |id: &NodeId| peers.is_reachable(&metrics, *id);
-        let unreachable: BTreeSet<NodeId> =
-            members.iter().copied().filter(|id| !reached(id)).collect();
+        let unreachable = members.iter().copied().filter(|id| !reached(id)).into_set();
         for controller in unreachable.difference(before) {
             let reason = peers.network.failures.get(*controller);
             let reason = reason.unwrap_or_else(|| String::from("no response"));

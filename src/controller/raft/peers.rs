@@ -16,6 +16,7 @@ use crate::raft::{
     types::Metrics,
 };
 use drigs_client::rpc::proto::ProbeRequest;
+use drigs_core::model::Sort as _;
 
 /// This controller's view of the other members.
 #[derive(Clone)]
@@ -112,7 +113,7 @@ impl Peers {
         let rank = |id: &NodeId| (self.is_reachable(metrics, *id), matched(metrics, *id));
         let mut others: Vec<NodeId> =
             voters(metrics).into_iter().filter(|id| *id != self.id).collect();
-        others.sort_by_key(|id| std::cmp::Reverse(rank(id)));
+        others.order_by_key(|id| std::cmp::Reverse(rank(id)));
         for id in others {
             if self.responds(metrics, id).await {
                 return Ok(id);

@@ -65,7 +65,7 @@ impl Proposer {
     pub fn start(core: Core, clock: Clock, timeout: Duration) -> Self {
         let (queue, inbox) = mpsc::channel(BACKLOG);
         let in_flight = Arc::new(Semaphore::new(IN_FLIGHT));
-        tokio::spawn(collect(inbox, Log { core, timeout }, clock, in_flight.clone()));
+        drigs_client::spawn(collect(inbox, Log { core, timeout }, clock, in_flight.clone()));
         Proposer { queue, in_flight, timeout }
     }
 
@@ -171,7 +171,7 @@ async fn collect(
         let is_busy = held.is_none() && proposals.proposals.len() >= BUSY_PROPOSALS;
         // Submit before spawning, so that batches stay in order.
         let answer = log.submit(batch.clone(), proposals.fence.as_ref()).await;
-        tokio::spawn(await_commit(log.clone(), batch, proposals, answer, permit));
+        drigs_client::spawn(await_commit(log.clone(), batch, proposals, answer, permit));
         if is_busy {
             drain(&in_flight).await;
         }

@@ -45,6 +45,7 @@ use crate::raft::{
     watchdog::{self, Watched},
 };
 use crate::store::{self, DataDir, History};
+use drigs_core::model::Collect as _;
 
 pub struct Replica {
     pub id: NodeId,
@@ -270,7 +271,7 @@ async fn start(
         identity: Identity { id, incarnation: rand::random(), token: config.token.clone() },
         dir: dir.clone(),
         connect_timeout: config.ways.connect_timeout(config.election_min),
-        book: AddressBook::with_moves(host.iter().flat_map(|it| it.moved.clone()).collect()),
+        book: AddressBook::with_moves(host.iter().flat_map(|it| it.moved.clone()).into_map()),
         host: host.clone(),
         acknowledged: Acknowledged::default(),
         failures: Failures::default(),
@@ -310,7 +311,7 @@ async fn start(
     };
     network.book.update(addresses(shared.stored().membership.membership()));
     let (publish, leadership) = watch::channel(Leadership::default());
-    tokio::spawn(leadership::follow(core.clone(), publish, network.clone(), shared.clone()));
+    drigs_client::spawn(leadership::follow(core.clone(), publish, network.clone(), shared.clone()));
     let (waits_for, bootstrap_blocker) = watch::channel(None);
     if was_empty {
         let bootstrap = Bootstrap {
@@ -321,11 +322,11 @@ async fn start(
             alarm: alarm.clone(),
             waits_for,
         };
-        tokio::spawn(bootstrap.run());
+        drigs_client::spawn(bootstrap.run());
     } else {
         let detector = FailureDetector::new(id, core.clone(), network.connector.clone());
         // The task fails only if the Raft core has stopped, so its result is ignored.
-        tokio::spawn(async move { detector.campaign_at_start().await });
+        drigs_client::spawn(async move { detector.campaign_at_start().await });
     }
     let max_silence = UNREACHABLE_AFTER * config.election_max;
     let peers = Peers { id, core: core.clone(), network: network.clone(), leadership, max_silence };
@@ -339,7 +340,7 @@ async fn start(
     watchdog::start(&config.hands, watched, alarm.clone())
         .map_err(|error| OpenError::Start(error.to_string()))?;
     if let Some(check) = deferred_check {
-        tokio::spawn(run_deferred_check(check, config.clone(), alarm.clone()));
+        drigs_client::spawn(run_deferred_check(check, config.clone(), alarm.clone()));
     }
     let proposer = Proposer::start(core.clone(), config.clock.clone(), config.patience);
     let members =
@@ -411,8 +412,8 @@ fn core_config(config: &Config) -> Result<openraft::Config, OpenError> {
 
 /// Returns the stored voters, or the configured peers if the cluster is not bootstrapped yet.
 fn voters_at_start(peers: &BTreeMap<NodeId, String>, shared: &Shared) -> BTreeSet<NodeId> {
-    let voters: BTreeSet<NodeId> = shared.stored().membership.membership().voter_ids().collect();
-    if voters.is_empty() { peers.keys().copied().collect() } else { voters }
+    let voters = shared.stored().membership.membership().voter_ids().into_set();
+    if voters.is_empty() { peers.keys().copied().into_set() } else { voters }
 }
 
 async fn run_deferred_check(check: store::Check, config: Arc<Config>, alarm: Alarm) {

@@ -6,7 +6,7 @@ use openraft::ServerState;
 
 use crate::raft::{NodeId, types::Metrics};
 use drigs_client::api::{ClusterView, MemberView};
-use drigs_core::model::lineage;
+use drigs_core::model::{Collect as _, lineage};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
@@ -94,7 +94,7 @@ impl From<Status> for ClusterView {
 impl Status {
     /// Returns the members that do not answer the leader. A follower knows none.
     pub(crate) fn unreachable(&self) -> BTreeSet<NodeId> {
-        self.members.iter().filter(|it| it.reachable == Some(false)).map(|it| it.id).collect()
+        self.members.iter().filter(|it| it.reachable == Some(false)).map(|it| it.id).into_set()
     }
 }
 
@@ -128,7 +128,7 @@ pub(super) fn hex_hash(hash: &[u8; 32]) -> String {
 }
 
 pub(super) fn voters(metrics: &Metrics) -> BTreeSet<NodeId> {
-    metrics.membership_config.membership().voter_ids().collect()
+    metrics.membership_config.membership().voter_ids().into_set()
 }
 
 /// Returns the index of the last log entry replicated to controller `id`.

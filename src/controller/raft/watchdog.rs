@@ -46,7 +46,7 @@ pub fn start(executor: &BlockingExecutor, watched: Watched, alarm: Alarm) -> std
                 .spawn(move || watch(&watched, &runtime, &alarm))?;
         }
         BlockingExecutor::Turns(_) => {
-            tokio::spawn(watch_simulated(watched, alarm));
+            drigs_client::spawn(watch_simulated(watched, alarm));
         }
     }
     Ok(())
@@ -133,7 +133,7 @@ fn evaluate(liveness: Liveness, watched: &Watched, detector: &mut StallDetector)
         && checks.is_multiple_of(TRANSFER_AFTER_CHECKS)
         && watched.peers.leader_metrics().is_ok()
     {
-        tokio::spawn(step_down(watched.peers.clone()));
+        drigs_client::spawn(step_down(watched.peers.clone()));
     }
     let stalled_for = checks * watched.interval();
     (stalled_for > watched.apply_timeout).then(|| {

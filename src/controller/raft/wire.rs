@@ -1,7 +1,5 @@
 //! Converts openraft's types to and from protobuf, for the network and for storage.
 
-use std::collections::BTreeMap;
-
 use openraft::{
     BasicNode, EntryPayload,
     raft::{
@@ -23,7 +21,7 @@ use drigs_client::rpc::{
         snapshot_piece::Header,
     },
 };
-use drigs_core::model::Timestamp;
+use drigs_core::model::{Collect as _, Timestamp};
 
 type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>;
 
@@ -223,15 +221,14 @@ fn encode_membership(membership: &Membership) -> proto::Membership {
         |ids: &std::collections::BTreeSet<u64>| Voters { ids: ids.iter().copied().collect() };
     proto::Membership {
         configs: membership.get_joint_config().iter().map(voters).collect(),
-        addresses: membership.nodes().map(|(id, node)| (*id, node.addr.clone())).collect(),
+        addresses: membership.nodes().map(|(id, node)| (*id, node.addr.clone())).into_map(),
     }
 }
 
 fn decode_membership(membership: proto::Membership) -> Result<Membership, Malformed> {
-    let configs =
-        membership.configs.into_iter().map(|voters| voters.ids.into_iter().collect()).collect();
-    let nodes: BTreeMap<u64, BasicNode> =
-        membership.addresses.into_iter().map(|(id, addr)| (id, BasicNode { addr })).collect();
+    let configs = membership.configs.into_iter().map(|voters| voters.ids.into_set()).collect();
+    let nodes =
+        membership.addresses.into_iter().map(|(id, addr)| (id, BasicNode { addr })).into_map();
     Membership::new(configs, nodes).map_err(|_| Malformed::Invalid {
         field: "membership",
         problem: "missing a voter's address",

@@ -1,6 +1,6 @@
 //! Routes for queues, the scheduling policy and cluster status.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use axum::{
     Json,
@@ -25,7 +25,8 @@ use super::{
 use drigs_client::api::{Consistency, ErrorKind, JobFilter, Method, json};
 use drigs_client::spec;
 use drigs_core::model::{
-    self, IdleGpuRule, Millis, QueueLimits, Timestamp, UserName, WorkerName, is_default,
+    self, Collect as _, IdleGpuRule, Millis, QueueLimits, Timestamp, UserName, WorkerName,
+    is_default,
 };
 
 /// Maximum number of jobs that the `/v1/cluster` response lists in its `active_jobs` field, which is kept for DRIGS 0.1 clients.
@@ -245,12 +246,11 @@ pub(super) async fn show(Caller(api): Caller) -> Result<Json<Value>, Problem> {
     let millis = Timestamp(u64::try_from(now.as_millisecond()).unwrap_or_default());
     let views = api.workers(Consistency::Stale).await?;
     let gpus = api.gpus(Consistency::Stale).await?;
-    let workers: BTreeMap<String, Worker> =
-        views.into_iter().map(|it| (it.name.clone(), Worker::new(it, &gpus, millis))).collect();
+    let workers =
+        views.into_iter().map(|it| (it.name.clone(), Worker::new(it, &gpus, millis))).into_map();
     let filter = JobFilter { limit: MAX_ACTIVE, ..JobFilter::default() };
     let page = api.jobs(filter, Consistency::Stale).await?;
-    let jobs: BTreeMap<String, Job> =
-        page.jobs.into_iter().map(|it| (it.job_id.to_string(), Job::from(it))).collect();
+    let jobs = page.jobs.into_iter().map(|it| (it.job_id.to_string(), Job::from(it))).into_map();
     cluster["workers"] = json!(workers);
     cluster["active_jobs"] = json!(jobs);
     cluster["updated_at"] = json!(now.to_string());

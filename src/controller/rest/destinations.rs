@@ -18,7 +18,7 @@ use super::{
     extract::{Caller, Params, Payload},
 };
 use drigs_client::api::{Consistency, Method, SecretValue, json};
-use drigs_core::model::{DestinationSettings, UserName, WebhookFormat};
+use drigs_core::model::{Collect as _, DestinationSettings, UserName, WebhookFormat};
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -90,8 +90,8 @@ async fn set_destination(
         other => other.into(),
     })?;
     let NewDestination { url, all_users, users, alerts, from, domains, admins, format } = body;
-    let users = users.into_iter().map(UserName::new).collect();
-    let admins = admins.into_iter().collect();
+    let users = users.into_iter().map(UserName::new).into_set();
+    let admins = admins.into_set();
     let settings = DestinationSettings { all_users, users, alerts, from, domains, admins, format };
     api.set_destination(name?.0, settings, SecretValue(url.into_bytes())).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -12,6 +12,7 @@ use utoipa::openapi::{
 use utoipa::{PartialSchema, ToSchema};
 
 use drigs_client::spec::{self, Kind};
+use drigs_core::model::Collect as _;
 
 /// The path of the only required key in a job file, `execution.entrypoint`.
 const REQUIRED: [&str; 2] = ["execution", "entrypoint"];
@@ -41,7 +42,7 @@ impl ToSchema for JobFile {
 }
 
 fn sections() -> BTreeSet<&'static str> {
-    spec::keys().filter_map(|(_, key)| Some(key.path.split_once('.')?.0)).collect()
+    spec::keys().filter_map(|(_, key)| Some(key.path.split_once('.')?.0)).into_set()
 }
 
 /// Returns a section's schema name: `Runtime` for `runtime`.

@@ -9,7 +9,7 @@ use super::{AppState, Problem};
 use drigs_client::api::{Api, blob::Scope};
 use drigs_client::blob::{self, Tree};
 use drigs_client::spec::{Draft, Rerun, dependency_file};
-use drigs_core::model::{JobSpec, UserName};
+use drigs_core::model::{Collect as _, JobSpec, UserName};
 
 /// An upload, for use on a thread that may block.
 struct Upload {
@@ -61,7 +61,7 @@ impl dependency_file::Source for Upload {
         });
         all.iter()
             .filter_map(|it| Some(it.strip_prefix(prefix)?.split_inclusive('/').next()?.to_owned()))
-            .collect()
+            .into_set()
     }
 }
 

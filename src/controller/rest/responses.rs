@@ -420,6 +420,4 @@ fn from_milli(thousandths: u64) -> f64 {
     thousandths as f64 / 1000.0
 }
 
-pub fn now() -> Timestamp {
-    Timestamp(u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default())
-}
+pub use drigs_client::wall_clock as now;

@@ -55,7 +55,7 @@ impl Secrets {
         stopping: &CancellationToken,
     ) -> Services {
         let keyring = self.keyring.clone();
-        tokio::spawn(stopping.clone().run_until_cancelled_owned(keyring.clone().repair()));
+        drigs_client::spawn(stopping.clone().run_until_cancelled_owned(keyring.clone().repair()));
         secret_service::mount(
             services,
             Arc::new(SecretService { keyring, installer: self.installer.clone(), admission }),

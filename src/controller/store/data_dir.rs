@@ -21,6 +21,7 @@ use crate::store::{
     Error, backup_blobs,
     sqlite::{self, sync_dir},
 };
+use drigs_core::model::Sort as _;
 
 /// An open data directory. Holds the directory's lock until closed or dropped.
 #[derive(Debug)]
@@ -340,7 +341,7 @@ fn is_restore_file(name: &str) -> bool {
 fn clear(path: &Path) -> Result<(), Error> {
     let mut own: Vec<String> =
         names(path)?.into_iter().filter(|name| is_restore_file(name)).collect();
-    own.sort_by_key(|name| name == IDENTITY);
+    own.order_by_key(|name| name == IDENTITY);
     own.iter().map(|name| path.join(name)).try_for_each(|file| {
         let removed =
             if file.is_dir() { fs::remove_dir_all(&file) } else { fs::remove_file(&file) };

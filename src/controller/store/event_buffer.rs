@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use drigs_core::model::{ClusterEvent, EventKind, Note, Timestamp};
+use drigs_core::model::{ClusterEvent, EventKind, Note, Sort as _, Timestamp};
 
 /// Position of an event: the index of its log entry, and its number within that entry.
 pub type EventCursor = (u64, u32);
@@ -126,7 +126,7 @@ impl EventBuffer {
         };
         let mut happenings = wanted(&rings.jobs);
         happenings.append(&mut wanted(&rings.rest));
-        happenings.sort_unstable_by_key(|(cursor, _)| *cursor);
+        happenings.order_by_key(|(cursor, _)| *cursor);
         let mut next = end;
         if after.is_none() {
             happenings.drain(..happenings.len().saturating_sub(limit));

@@ -10,7 +10,7 @@ use rusqlite::{Connection, OptionalExtension as _, Row, named_params, params};
 
 use crate::store::{Error, disk, event_buffer::EventCursor, sqlite};
 use drigs_core::model::{
-    Bytes, JobId, Millis, Timestamp, UtilizationPoint,
+    Bytes, JobId, Millis, Sort as _, Timestamp, UtilizationPoint,
     lineage::{Relation, relation},
 };
 
@@ -353,7 +353,7 @@ fn select(
         }
         events.push(event);
     }
-    events.sort_unstable_by_key(|event| event.cursor);
+    events.order_by_key(|event| event.cursor);
     Ok(events)
 }
 

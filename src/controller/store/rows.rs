@@ -7,9 +7,9 @@ use serde::Serialize;
 
 use crate::store::{attempt_usage, body::Body, usage};
 use drigs_core::model::{
-    Account, AttemptUsage, BlobKey, DatasetId, IdempotencyKey, Job, JobId, Link, Mode, OutboxKey,
-    Queue, QueueName, SecretId, ShareKey, Task, TaskId, TaskState, TaskStatus, Timestamp, Token,
-    TokenName, Usage, UserName, Worker, WorkerId,
+    Account, AttemptUsage, BlobKey, Collect as _, DatasetId, IdempotencyKey, Job, JobId, Link,
+    Mode, OutboxKey, Queue, QueueName, SecretId, ShareKey, Task, TaskId, TaskState, TaskStatus,
+    Timestamp, Token, TokenName, Usage, UserName, Worker, WorkerId,
 };
 use drigs_core::state::{Change, Changes, KeyUse, State, Table};
 
@@ -111,7 +111,7 @@ impl Rows {
             };
             Some((*id, spec.files.as_ref()?.packed.clone()))
         });
-        let files = files.collect();
+        let files = files.into_map();
         let key_columns = |key: &KeyUse| KeyColumns { job: key.job, used_at: key.at };
         let mut changed = Rows {
             jobs: rows(&state.jobs, changes.jobs, level, job_columns),
@@ -423,7 +423,7 @@ where
             let row = row_for(&key, change);
             (key, row)
         })
-        .collect()
+        .into_map()
 }
 
 fn size<K, C>(rows: &BTreeMap<K, Row<C>>) -> usize {

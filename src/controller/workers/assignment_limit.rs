@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use drigs_core::model::{Assignment, AttemptId, PartStatus, WorkerId};
+use drigs_core::model::{Assignment, AttemptId, Collect as _, PartStatus, WorkerId};
 use drigs_core::state::State;
 
 /// Maximum size in bytes of the attempts that run or may start. A message can have 16 MiB.
@@ -25,7 +25,7 @@ pub fn limit(
     if all.iter().map(max_size).sum::<usize>() <= MAX_BYTES {
         return all;
     }
-    let sent = BTreeSet::from_iter(sent);
+    let sent = sent.into_set();
     let (mut used, mut stops, mut waiting) = (0, Vec::new(), Vec::new());
     for order in &mut all {
         let Some(attempt) = state.live_attempt(order.attempt) else { continue };

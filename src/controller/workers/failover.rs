@@ -15,7 +15,9 @@ use std::{
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use drigs_core::model::{Millis, RenewalReport, Renewers, Timestamp, Worker, WorkerId};
+use drigs_core::model::{
+    Collect as _, Millis, RenewalReport, Renewers, Timestamp, Worker, WorkerId,
+};
 use drigs_core::state::Command;
 
 /// What the leader has learned during its term in order to decide when an unreachable worker's tasks can restart elsewhere:
@@ -76,7 +78,7 @@ const DOWN_AFTER: Millis = Millis::from_secs(3);
 impl Observations {
     pub fn set_voters(&mut self, voters: &BTreeSet<u64>) {
         self.voters =
-            voters.iter().map(|id| (*id, self.voters.remove(id).unwrap_or_default())).collect();
+            voters.iter().map(|id| (*id, self.voters.remove(id).unwrap_or_default())).into_map();
     }
 
     /// Records the boot id of the machine on which `voter` runs.
@@ -164,7 +166,7 @@ impl Observations {
             Some(known) => needs_all || known != machine,
             None => current.version == 0 || current.controllers.contains(id),
         };
-        self.voters.iter().filter(renews).map(|(id, _)| *id).collect()
+        self.voters.iter().filter(renews).map(|(id, _)| *id).into_set()
     }
 }
 

@@ -15,7 +15,7 @@ use crate::{
 };
 use drigs_client::api::ApiError;
 use drigs_client::rpc::{dialer::Dialer, failover};
-use drigs_core::model::{Recipient, RunLease, Timestamp, WorkerId};
+use drigs_core::model::{Collect as _, Recipient, RunLease, Timestamp, WorkerId};
 use drigs_core::state::State;
 
 pub struct Fencer {
@@ -76,7 +76,7 @@ impl Fencer {
 
     async fn round(&self, term: &Term, asked: &mut BTreeMap<u64, Asked>) {
         let members = self.raft.status().members;
-        let voters = members.iter().filter(|it| it.voter).map(|it| it.id).collect();
+        let voters = members.iter().filter(|it| it.voter).map(|it| it.id).into_set();
         term.observe(|seen| seen.set_voters(&voters));
         let leases = term.leases();
         let pending = self.raft.read(|state| reconcile::pending_fences(state, &leases, term.now()));

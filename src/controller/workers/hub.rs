@@ -363,7 +363,7 @@ impl server::Hub for Hub {
         let peer = peer.map_or_else(|| String::from("unknown"), |peer| peer.to_string());
         let serve = self.sessions.clone().serve(inbound, peer, principal, sender.clone());
         // The task exits when the stream closes, the term ends or the receiver is dropped.
-        tokio::spawn(async move {
+        drigs_client::spawn(async move {
             if let Err(rejection) = serve.await {
                 let _ = sender.send(rejection).await;
             }

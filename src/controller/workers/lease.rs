@@ -12,7 +12,7 @@ use super::readings::Readings;
 use crate::leadership::traffic::Traffic;
 use crate::workers::failover::Observations;
 use drigs_core::level::WORKER_FAULTS_LEVEL;
-use drigs_core::model::{LostAfter, Millis, Silence, Timestamp, Worker, WorkerId};
+use drigs_core::model::{Collect as _, LostAfter, Millis, Silence, Timestamp, Worker, WorkerId};
 use drigs_core::scheduler::Countdown;
 use drigs_core::state::{Command, State};
 
@@ -120,7 +120,8 @@ impl Leases {
             }
             (*id, Inherited { number: worker.connection.number, silent_since: ago(*length) })
         };
-        let inherited = state.workers.iter().filter(|(_, it)| !it.estranged).map(inherit).collect();
+        let inherited =
+            state.workers.iter().filter(|(_, it)| !it.estranged).map(inherit).into_map();
         Leases { inherited: Arc::new(inherited), ..leases }
     }
 
@@ -242,8 +243,8 @@ impl Leases {
         Countdown {
             last_contact: self.last_contact(id),
             last_renewal: self.last_renewal(id, worker),
-            unfenced: unfenced().collect(),
-            removed: unfenced().filter(|it| self.failover.is_removed(*it)).collect(),
+            unfenced: unfenced().into_set(),
+            removed: unfenced().filter(|it| self.failover.is_removed(*it)).into_set(),
         }
     }
 

@@ -15,7 +15,8 @@ use crate::raft::Raft;
 use drigs_client::rpc::session::{ControllerMessage, PathQuery, PathReport};
 use drigs_core::level::EXACT_RESULTS_LEVEL;
 use drigs_core::model::{
-    Capabilities, HostPaths, IndexSet, JobSpec, MissingPaths, UserName, WorkerId, is_default,
+    Capabilities, Collect as _, HostPaths, IndexSet, JobSpec, MissingPaths, UserName, WorkerId,
+    is_default,
 };
 use drigs_core::scheduler::preferred_workers;
 use drigs_core::state::State;
@@ -153,7 +154,7 @@ impl PathQueries {
         let (id, sent_at) = (recent.last_id, Instant::now());
         let query = PathQuery { id, user: user.clone(), paths };
         let is_sent = |it: &WorkerId| send(*it, ControllerMessage::CheckPaths(query.clone()));
-        let awaited = workers.into_iter().filter(is_sent).collect();
+        let awaited = workers.into_iter().filter(is_sent).into_set();
         let (answers, receiver) = watch::channel(Answers { awaited, ..Answers::default() });
         recent.queries.insert(id, Query { user: query.user, paths: query.paths, sent_at, answers });
         if recent.queries.len() > MAX_QUERIES {

@@ -120,7 +120,7 @@ impl Relay {
         let stream = timeout(ANSWER_TIMEOUT, connecting).await.unwrap_or(Ok(None))?;
         let stream = stream.ok_or_else(|| self.raft.read(|state| not_connected(state, worker)))?;
         let (raft, request) = (self.raft.clone(), request.clone());
-        tokio::spawn(supervise(stream.monitor(), raft, request, principals, permit));
+        drigs_client::spawn(supervise(stream.monitor(), raft, request, principals, permit));
         Ok(stream)
     }
 

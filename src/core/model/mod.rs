@@ -99,6 +99,7 @@ pub use self::values::id::{
     WorkerId, WorkerName,
 };
 pub use self::values::index_set::{IndexSet, ParseIndexSetError};
+pub use self::values::ordered::{Collect, Sort};
 pub use self::values::text;
 pub use self::values::unit::{Bytes, MilliCpus, Millis, ParseUnitError, Timestamp, counted};
 

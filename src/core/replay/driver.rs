@@ -3,7 +3,7 @@
 
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, BTreeSet, BinaryHeap},
+    collections::{BTreeMap, BinaryHeap},
 };
 
 use uuid::Uuid;
@@ -11,8 +11,8 @@ use uuid::Uuid;
 use crate::level::FEATURE_LEVEL;
 use crate::{
     model::{
-        AttemptId, Backend, Capabilities, EndReason, Ending, Epoch, Gpu, GpuGrant, GpuHealth,
-        GpuUuid, IdempotencyKey, JobId, Millis, Policy, Queue, QueueName, RuleChange, Slice,
+        AttemptId, Backend, Capabilities, Collect as _, EndReason, Ending, Epoch, Gpu, GpuGrant,
+        GpuHealth, GpuUuid, IdempotencyKey, JobId, Millis, Policy, Queue, RuleChange, Slice,
         TaskId, Timestamp, UserRule, WorkerName,
     },
     replay::trace::{Job, Machine, Model, Trace},
@@ -126,7 +126,7 @@ impl<'a> Driver<'a> {
     pub(super) fn new(trace: &'a Trace, policy: Policy, restart_cost: Millis) -> Self {
         let start = trace.jobs.first().map(|job| job.submitted_at).unwrap_or_default();
         let state = cluster(&trace.machines, policy, start);
-        let queues: BTreeSet<&QueueName> = trace.jobs.iter().map(|job| &job.spec.queue).collect();
+        let queues = trace.jobs.iter().map(|job| &job.spec.queue).into_set();
         let mut driver = Driver {
             trace,
             restart_cost,
@@ -335,7 +335,7 @@ impl<'a> Driver<'a> {
     fn prune(&mut self) {
         self.state.take_changes();
         if self.state.finished_count() > MAX_FINISHED {
-            let jobs: BTreeSet<JobId> = self.state.finished().map(|(_, job)| job).collect();
+            let jobs = self.state.finished().map(|(_, job)| job).into_set();
             self.jobs.retain(|job, _| !jobs.contains(job));
             self.apply(Command::RetireJobs { jobs });
         }
@@ -358,7 +358,7 @@ pub(super) fn cluster(machines: &[Machine], policy: Policy, now: Timestamp) -> S
 
 /// Returns scheduler inputs that report all workers as connected and healthy.
 pub(super) fn view(state: &State, now: Timestamp) -> View {
-    let connected = state.workers.keys().copied().collect();
+    let connected = state.workers.keys().copied().into_set();
     View { now, in_touch: connected, leading_since: now, ..View::default() }
 }
 

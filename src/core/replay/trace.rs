@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, str::FromStr};
 
 use crate::model::{
-    Bytes, ComputeCapability, JobSpec, Layout, MilliCpus, Millis, QueueName, Timestamp, UserName,
+    Bytes, ComputeCapability, JobSpec, Layout, MilliCpus, Millis, QueueName, Sort as _, Timestamp,
+    UserName,
 };
 
 /// A cluster's machines and submitted jobs. The two may come from separate files.
@@ -99,7 +100,7 @@ impl Trace {
 
     /// Sorts the jobs by submission time, keeping the order of simultaneous jobs.
     pub(super) fn sort(&mut self) {
-        self.jobs.sort_by_key(|job| job.submitted_at);
+        self.jobs.order_by_key(|job| job.submitted_at);
     }
 
     /// Multiplies the job arrival rate by `load`.

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     model::{
-        CudaCode, GpuRequest, IndexSet, Job, JobId, JobSpec, Layout, MissingPaths, Part, Slice,
-        TaskId, Timestamp, WorkerId, WorkerName,
+        Collect as _, CudaCode, GpuRequest, IndexSet, Job, JobId, JobSpec, Layout, MissingPaths,
+        Part, Slice, TaskId, Timestamp, WorkerId, WorkerName,
     },
     scheduler::{
         View,
@@ -103,7 +103,7 @@ fn avoid_if_possible(
 pub fn failing_workers(state: &State, now: Timestamp) -> BTreeMap<WorkerName, JobId> {
     let running = state.workers.keys().flat_map(|id| state.attempts_on(*id));
     let mut found = BTreeMap::new();
-    for id in BTreeSet::from_iter(running.map(|it| it.task.job)) {
+    for id in running.map(|it| it.task.job).into_set() {
         let Some(job) = state.jobs.get(&id).filter(|it| it.findings.is_some()) else { continue };
         let (avoided, _) = restrictions(state, id, job, now);
         found.extend(avoided.into_iter().filter(|it| it.1 == FAILS_QUICKLY).map(|it| (it.0, id)));
@@ -160,7 +160,7 @@ pub fn preferred_workers(
 fn class_without(state: &State, job: &Job, refusers: BTreeSet<WorkerName>) -> JobClass {
     let cuda_code = job.findings.as_ref().map(|it| it.cuda_code.clone()).unwrap_or_default();
     JobClass {
-        avoided: refusers.into_iter().map(|name| (name, REFUSED)).collect(),
+        avoided: refusers.into_iter().map(|name| (name, REFUSED)).into_map(),
         gpus: GpuFilter { cuda_code, small: None },
         ..JobClass::new(state, &job.spec)
     }
@@ -207,7 +207,7 @@ fn is_exhausted(state: &State, id: JobId, job: &Job, refusers: &BTreeSet<WorkerN
 }
 
 fn refusers(job: &Job) -> BTreeSet<WorkerName> {
-    job.refusals.iter().flat_map(|it| it.0.keys().cloned()).collect()
+    job.refusals.iter().flat_map(|it| it.0.keys().cloned()).into_set()
 }
 
 /// Whether the job could run without `refusers`. Drained and unreachable workers count only for a job that may be viable, so that a

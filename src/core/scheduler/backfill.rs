@@ -18,7 +18,7 @@ use super::{
     gang::{Requests, network, part_requests},
     lending::MAX_DELAY,
 };
-use crate::model::{GpuSet, Job, JobId, Timestamp};
+use crate::model::{Collect as _, GpuSet, Job, JobId, Timestamp};
 
 /// Future capacity that the scheduler reserves for one waiting job.
 #[derive(Debug)]
@@ -113,7 +113,7 @@ impl Reservation {
     fn new(job: JobId, chosen: Vec<StartEstimate>) -> Self {
         let at = chosen.iter().map(|it| it.at).collect::<Option<Vec<_>>>();
         let at = at.and_then(|times| times.into_iter().max());
-        Reservation { job, at, estimates: chosen.into_iter().map(|it| (it.slot, it)).collect() }
+        Reservation { job, at, estimates: chosen.into_iter().map(|it| (it.slot, it)).into_map() }
     }
 
     pub fn summary(&self) -> Reserved {

@@ -1,12 +1,12 @@
 //! Detects and explains requests that this cluster can never satisfy.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::obstacle::{describe_gpus, ineligibility};
 use crate::{
     model::{
-        Backend, CudaVersion, Gpu, GpuRequest, JobSpec, Layout, NodeRequirements, Request,
-        UserName, Worker, WorkerName, counted, tmp_disk,
+        Backend, Collect as _, CudaVersion, Gpu, GpuRequest, JobSpec, Layout, NodeRequirements,
+        Request, UserName, Worker, WorkerName, counted, tmp_disk,
     },
     scheduler::{
         capacity::{Capacity, eligible_gpus},
@@ -174,7 +174,7 @@ fn unmet_constraint(workers: &[&Worker], class: &JobClass) -> String {
     let allowed: Vec<&Worker> =
         workers.iter().copied().filter(|it| class.exclusion(it).is_none()).collect();
     if allowed.is_empty() {
-        let reasons: BTreeSet<_> = workers.iter().filter_map(|it| class.exclusion(it)).collect();
+        let reasons = workers.iter().filter_map(|it| class.exclusion(it)).into_set();
         return format!("every worker is {}", Vec::from_iter(reasons).join(" or "));
     }
     let workers = allowed;

@@ -3,7 +3,7 @@
 use std::{array, collections::BTreeMap};
 
 use crate::{
-    model::{Job, JobSpec, Millis, Timestamp, UserName},
+    model::{Collect as _, Job, JobSpec, Millis, Timestamp, UserName},
     state::State,
 };
 
@@ -124,7 +124,7 @@ impl RuntimeEstimator {
             });
             ((user, size), stats.collect())
         });
-        let (remaining, sweeps) = (array::from_fn(for_size), sweeps.collect());
+        let (remaining, sweeps) = (array::from_fn(for_size), sweeps.into_map());
         RuntimeEstimator { remaining, sweeps, by_name, ended: ended(state) }
     }
 

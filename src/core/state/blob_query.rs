@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use crate::model::{
     AttemptId, BlobKey, BlobKind, BlobRef, Bytes, Downloads, Input, InputTree, JobId, Remote,
-    TaskId, Timestamp, TreeRef, UserName, WorkerId,
+    Sort as _, TaskId, Timestamp, TreeRef, UserName, WorkerId,
 };
 use crate::state::{Rejection, State};
 
@@ -106,7 +106,7 @@ impl State {
             }));
         }
         let mut checkpoints: Vec<_> = self.task_blobs(attempt.task, BlobKind::Checkpoint).collect();
-        checkpoints.sort_by_key(|(key, _)| (key.node != node, key.node));
+        checkpoints.order_by_key(|(key, _)| (key.node != node, key.node));
         Ok(Downloads {
             inputs,
             checkpoints: checkpoints.iter().map(|(_, blob)| blob.tree).collect(),

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use uuid::Uuid;
 
 use crate::model::{
-    AttemptId, Bytes, GpuUuid, IdempotencyKey, Job, JobId, MilliCpus, Slice, Task, TaskId,
-    TaskStatus, Timestamp, UserName, Worker, WorkerId, WorkerName,
+    AttemptId, Bytes, Collect as _, GpuUuid, IdempotencyKey, Job, JobId, MilliCpus, Slice, Task,
+    TaskId, TaskStatus, Timestamp, UserName, Worker, WorkerId, WorkerName,
 };
 use crate::state::{JobMap, KeyUse, Table};
 
@@ -317,7 +317,7 @@ impl Used {
                 .iter()
                 .filter(|gpu| gpu.is_healthy())
                 .map(|gpu| (gpu.uuid.clone(), left(&gpu.uuid, gpu.memory)))
-                .collect(),
+                .into_map(),
         }
     }
 }

@@ -1,7 +1,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::{
-    Attempt, BlobKey, Bytes, IndexSet, JobId, MilliCpus, TaskStatus, Worker, WorkerId,
+    Attempt, BlobKey, Bytes, Collect as _, IndexSet, JobId, MilliCpus, TaskStatus, Worker, WorkerId,
 };
 use crate::state::{MAX_PREFETCHED, State, blob_index::BlobIndex, indexes::Indexes, indexes::Used};
 
@@ -24,7 +24,7 @@ impl State {
         self.check_outbox();
         let has_global_names = self.counters.feature_level < crate::level::PROTECTION_LEVEL;
         for name in self.service_names().filter(|_| has_global_names) {
-            let owners: BTreeSet<_> = self.service_jobs(name).map(|(_, job)| &job.user).collect();
+            let owners = self.service_jobs(name).map(|(_, job)| &job.user).into_set();
             assert_eq!(owners.len(), 1, "service {name} has several owners");
         }
     }
@@ -48,8 +48,8 @@ impl State {
             "the blob index differs from the one rebuilt from the state's blob records"
         );
         let jobs = self.blobs.keys().map(|key| key.job);
-        let finished: BTreeSet<JobId> =
-            jobs.filter(|id| self.jobs.get(id).is_none_or(|job| job.is_finished())).collect();
+        let finished =
+            jobs.filter(|id| self.jobs.get(id).is_none_or(|job| job.is_finished())).into_set();
         assert!(
             self.retained_jobs.keys().eq(&finished),
             "the jobs with a retention period differ from the finished jobs that have stored data"

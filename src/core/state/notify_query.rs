@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::model::{Destination, JobId, Notification, Notify, OutboxKey, Timestamp, UserName};
+use crate::model::{
+    Collect as _, Destination, JobId, Notification, Notify, OutboxKey, Timestamp, UserName,
+};
 use crate::state::State;
 
 /// Where one notification goes: the name of a webhook or mail server and, for a mail server, the recipient's address.
@@ -61,7 +63,7 @@ impl State {
             true => self.destinations.keys().collect(),
             false => notify.to.iter().collect(),
         };
-        targets.into_iter().filter_map(|target| self.route_to(target, user)).collect()
+        targets.into_iter().filter_map(|target| self.route_to(target, user)).into_set()
     }
 
     /// Finds the webhook or mail server, and any recipient address, through which to notify `target`. The target is a mail address,

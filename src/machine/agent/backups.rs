@@ -64,7 +64,7 @@ impl Backups {
                 .is_none_or(|it| it.at.elapsed() >= it.pause.min(every.to_duration()))
             && self.newest().is_none_or(|at| wall_clock().since(at) >= every)
         {
-            let task = tokio::spawn(take(self.layout.clone(), cluster.clone()));
+            let task = drigs_client::spawn(take(self.layout.clone(), cluster.clone()));
             self.running = Some(AbortOnDropHandle::new(task));
         }
     }

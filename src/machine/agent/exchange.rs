@@ -16,7 +16,7 @@ use drigs_client::api::{
     machines::{MachineOrders, MachineReport},
 };
 use drigs_client::rpc::machines::MachineClient;
-use drigs_core::model::{Contender, Lineage};
+use drigs_core::model::{Collect as _, Contender, Lineage};
 
 #[derive(Default)]
 pub struct Exchange {
@@ -60,7 +60,7 @@ impl Exchange {
         let count = |(at, reply): &(String, Result<_, _>)| {
             (at.clone(), if reply.is_ok() { 0 } else { self.failures.get(at).unwrap_or(&0) + 1 })
         };
-        self.failures = replies.iter().map(count).collect();
+        self.failures = replies.iter().map(count).into_map();
         let mut others: BTreeSet<String> = named(&replies);
         others.extend(state.candidates.iter().chain(seeds).cloned());
         others.retain(|it| !state.members.contains(it));
@@ -77,7 +77,8 @@ impl Exchange {
         {
             // A firewall may let only the established connections pass.
             *client = MachineClient::new(client.dialer.clone());
-            let task = tokio::spawn(ask(client.clone(), report.clone(), Vec::from_iter(others)));
+            let task =
+                drigs_client::spawn(ask(client.clone(), report.clone(), Vec::from_iter(others)));
             self.scan = Some(AbortOnDropHandle::new(task));
             self.next_scan = Some(Instant::now() + SCAN_INTERVAL);
         }
@@ -114,7 +115,7 @@ impl Exchange {
             ),
             None => {
                 let errors = replies.iter().filter_map(|(_, reply)| reply.as_ref().err());
-                let causes = BTreeSet::from_iter(errors.map(|it| it.message.as_str()));
+                let causes = errors.map(|it| it.message.as_str()).into_set();
                 anyhow!("cannot report to the cluster: {}", Vec::from_iter(causes).join("; "))
             }
         });
@@ -140,5 +141,5 @@ fn answers(replies: &Replies) -> impl Iterator<Item = &MachineOrders> + Clone {
 }
 
 fn named(replies: &Replies) -> BTreeSet<String> {
-    answers(replies).flat_map(|it| it.members.values().chain(&it.candidates)).cloned().collect()
+    answers(replies).flat_map(|it| it.members.values().chain(&it.candidates)).cloned().into_set()
 }

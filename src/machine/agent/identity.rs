@@ -2,16 +2,14 @@
 
 use std::time::Duration;
 
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep, timeout},
-};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     cluster::Cluster,
     layout::Layout,
     records::{Endpoint, Settings},
 };
+use drigs_client::spawn_blocking;
 use drigs_worker::connection::identity::Identity;
 
 /// Time after which a machine that still counts as online has reported since this agent started.

@@ -36,7 +36,7 @@ use drigs_client::api::machines::{
     KnownLineage, MachineHealth, MachineOrders, MachineReport, MachineView, Management,
 };
 use drigs_core::level::FEATURE_LEVEL;
-use drigs_core::model::{Contender, Problem, ProblemKind};
+use drigs_core::model::{Collect as _, Contender, Problem, ProblemKind};
 use drigs_worker::connection::identity::PINNED;
 
 struct Agent {
@@ -392,7 +392,7 @@ impl Agent {
             true => remove(&self.layout.moved())?,
             false => save(&self.layout.moved(), &moved, self.layout.config_readers()).map(drop)?,
         }
-        state.ids = orders.members.clone().into_iter().chain(moved).collect();
+        state.ids = orders.members.clone().into_iter().chain(moved).into_map();
         state.members = state.ids.values().cloned().collect();
         if std::mem::replace(&mut state.cluster_id, orders.cluster_id.clone()) != orders.cluster_id
         {
@@ -429,7 +429,7 @@ impl Agent {
         {
             info!(id, "starting a controller");
             controller::retire(&self.layout)?;
-            let peers = state.ids.clone().into_iter().chain([(id, endpoint.address())]).collect();
+            let peers = state.ids.clone().into_iter().chain([(id, endpoint.address())]).into_map();
             state.controller = Some(Controller { id, peers });
         }
         self.store(state)?;

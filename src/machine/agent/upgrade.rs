@@ -50,7 +50,7 @@ impl Upgrade {
             return;
         }
         let (layout, cluster, hash) = (self.layout.clone(), from.clone(), order.program.clone());
-        let task = tokio::spawn(async move {
+        let task = drigs_client::spawn(async move {
             ensure!(is_allowed, "the machine has opted out of upgrades");
             fetch(&layout, &cluster, &hash).await?;
             check(&layout, &hash).await.context("the new program does not work on this machine")

@@ -29,7 +29,7 @@ use drigs_client::rpc::{
     secret,
     tls::Tls,
 };
-use drigs_core::model::text;
+use drigs_core::model::{Collect as _, text};
 use drigs_worker::connection::identity::Identity;
 
 pub struct Installation {
@@ -162,8 +162,7 @@ async fn locate(
     settings.endpoint = Some(endpoint.clone());
     let view = Cluster::new(layout, settings, &known)?.api.cluster().await;
     let view = view.context("the cluster must be running to be adopted")?;
-    let peers: std::collections::BTreeMap<u64, String> =
-        view.members.into_iter().map(|it| (it.id, it.address)).collect();
+    let peers = view.members.into_iter().map(|it| (it.id, it.address)).into_map();
     let address = peers.get(&id).with_context(|| {
         format!("controller {id} is no member; move {} away", layout.controller().display())
     })?;

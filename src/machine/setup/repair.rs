@@ -22,6 +22,7 @@ use crate::{
     services::Services,
 };
 use drigs_client::package;
+use drigs_core::model::Collect as _;
 
 /// Time for which a new program must run without an obvious failure.
 const WATCH_PERIOD: Duration = Duration::from_secs(8);
@@ -36,7 +37,7 @@ pub async fn run(args: &mut JoinArgs) -> anyhow::Result<()> {
         format!("no machine is set up in {}; --dir names another", layout.root.display())
     })?;
     let _lock = layout.lock_for_command()?;
-    let hosts = BTreeMap::from_iter(args.moved.clone());
+    let hosts = args.moved.clone().into_map();
     ensure!(hosts.len() == args.moved.len(), "--moved names a machine twice");
     args.machine.address = hosts.get(&settings.name).cloned();
     if let Some((host, own)) = args.machine.address.clone().zip(settings.endpoint.clone()) {
@@ -154,7 +155,7 @@ fn move_machines(
     // Its own address stays until the agent has announced the new one.
     if let Some(own) = &mut state.controller {
         let announced = own.peers.remove_entry(&own.id);
-        own.peers = state.ids.clone().into_iter().chain(announced).collect();
+        own.peers = state.ids.clone().into_iter().chain(announced).into_map();
     }
     state.candidates.extend(moves.values().cloned());
     state.worker_join.clone_from(&state.members);

@@ -13,7 +13,8 @@ use crate::{
     system::{clock::BootTime, process::Process},
 };
 use drigs_core::model::{
-    Assignment, AttemptId, AttemptReport, Bytes, EndReason, Ending, Epoch, MilliCpus, Millis, Phase,
+    Assignment, AttemptId, AttemptReport, Bytes, EndReason, Ending, Epoch, MilliCpus, Millis,
+    Phase, Sort as _,
 };
 
 /// How long the report of a start waits, in case the attempt ends. The leader then commits once instead of twice.
@@ -213,7 +214,7 @@ impl Attempts {
         let uploading = self.entries.iter_mut().filter(|(_, it)| it.outcome.is_none());
         let mut captured =
             Vec::from_iter(uploading.filter_map(|(id, it)| Some((it.captured_at?, *id, it))));
-        captured.sort_by_key(|(at, _, it)| (!it.is_released, *at));
+        captured.order_by_key(|(at, _, it)| (!it.is_released, *at));
         let (mut backlog, mut released) = (Vec::new(), Vec::new());
         for (at, id, entry) in captured {
             entry.is_released |= entry

@@ -20,7 +20,7 @@ use crate::{
 };
 use drigs_client::rpc::{connector::Connector, tls::Tls};
 use drigs_core::model::{
-    Assignment, StdioFiles, Steps,
+    Assignment, Collect as _, StdioFiles, Steps,
     path_pattern::PathValues,
     submit_context::{SCRIPT, SUBMIT_DIR},
 };
@@ -99,7 +99,7 @@ impl StepPreparer {
         ];
         let ca = dir.ca.as_ref().map(|_| (steps::TLS_CA, text(&visible_dir.join(steps::CA))));
         let gpus = spec.exclusive_gpu_request().map(|it| ("DRIGS_REQUESTED_GPUS", it.to_string()));
-        let env = variables.into_iter().chain(ca).chain(gpus).map(env_var).collect();
+        let env = variables.into_iter().chain(ca).chain(gpus).map(env_var).into_map();
 
         let is_standby = *node > 0;
         let mut wrapper = steps.wrapper.clone();
@@ -162,7 +162,7 @@ impl StepPreparer {
             mounts.extend(self.libraries.iter().map(mount));
         }
         let mounts = mounts.into_iter();
-        mounts.map(|(host, inside)| (text(&host), format!("{CONTAINER_DIR}/{inside}"))).collect()
+        mounts.map(|(host, inside)| (text(&host), format!("{CONTAINER_DIR}/{inside}"))).into_map()
     }
 }
 
@@ -226,7 +226,7 @@ fn is_public(path: &Path) -> bool {
 /// Returns the shared libraries in `maps`, the text of `/proc/PID/maps`.
 fn shared_libraries(maps: &str) -> BTreeSet<PathBuf> {
     let paths = maps.lines().filter_map(|line| Some(PathBuf::from(&line[line.find('/')?..])));
-    paths.filter(|path| file_name(path).contains(".so.") && path.exists()).collect()
+    paths.filter(|path| file_name(path).contains(".so.") && path.exists()).into_set()
 }
 
 fn file_name(path: &Path) -> String {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::JoinHandle;
 use tracing::warn;
 
 use crate::attempt_dir::{self, DataDir, Retention, remove_tmp, remove_tree};
@@ -13,6 +13,7 @@ use crate::{
     staging, supervisor,
     system::clock::BootTime,
 };
+use drigs_client::spawn_blocking;
 use drigs_core::model::{AttemptId, IndexSet, Millis};
 
 #[derive(Default)]

@@ -2,15 +2,12 @@
 
 use std::{fs, time::Duration};
 
-use tokio::{
-    sync::watch,
-    task::{JoinHandle, spawn_blocking},
-    time,
-};
+use tokio::{sync::watch, task::JoinHandle, time};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
 use crate::attempt_dir::{DataDir, free_space, is_full};
+use drigs_client::spawn_blocking;
 
 /// The result of the latest check, with the cause of a failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,7 +34,7 @@ impl Disk {
     /// Starts the checks, which run until the returned handle is dropped.
     pub fn monitor(dir: DataDir) -> (Disk, AbortOnDropHandle<()>) {
         let (sender, receiver) = watch::channel(DiskStatus::Working);
-        (Disk(receiver), AbortOnDropHandle::new(tokio::spawn(run(dir, sender))))
+        (Disk(receiver), AbortOnDropHandle::new(drigs_client::spawn(run(dir, sender))))
     }
 
     pub fn problem(&self) -> Option<String> {

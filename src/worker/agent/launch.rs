@@ -103,7 +103,7 @@ impl LaunchBuilder {
     /// Keeps cgroups that work, because the shortage that made a job fail to start can also make the detection fail.
     pub async fn repair_cgroups(&mut self) {
         let groups = self.groups.clone();
-        if tokio::task::spawn_blocking(move || groups.is_broken()).await.unwrap_or(false) {
+        if drigs_client::spawn_blocking(move || groups.is_broken()).await.unwrap_or(false) {
             self.groups = find_cgroups(&self.dir, self.config.limits).await;
         }
         self.limit_all_jobs().await;
@@ -116,7 +116,7 @@ impl LaunchBuilder {
             .then(|| (self.memory().max(unreserved), self.config.cpus));
         let (groups, dir) = (Groups::clone(&self.groups), self.dir.clone());
         if let Ok(groups) =
-            tokio::task::spawn_blocking(move || groups.limit_all(dir.root(), limits)).await
+            drigs_client::spawn_blocking(move || groups.limit_all(dir.root(), limits)).await
         {
             self.groups = Arc::new(groups);
         }
@@ -379,7 +379,7 @@ impl LaunchBuilder {
 }
 
 async fn find_apptainer(for_other_users: bool) -> Option<Apptainer> {
-    let probed = tokio::task::spawn_blocking(move || apptainer::probe(for_other_users)).await;
+    let probed = drigs_client::spawn_blocking(move || apptainer::probe(for_other_users)).await;
     let (found, result) = probed.ok()??;
     let program = found.program.display();
     match &result {

@@ -31,7 +31,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use futures::StreamExt;
+use futures::{StreamExt, future::BoxFuture};
 use tokio::{
     sync::mpsc,
     time::{Instant, MissedTickBehavior},
@@ -92,7 +92,11 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// The worker cannot start, or the controllers reject it permanently.
-pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
+pub fn run(config: Config, shutdown: CancellationToken) -> BoxFuture<'static, anyhow::Result<()>> {
+    Box::pin(serve(config, shutdown))
+}
+
+async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
     let config = Arc::new(config);
     let (supervisor, events, found) = Supervisor::open(&config.data_dir)
         .await
@@ -393,7 +397,7 @@ fn report_disk_outages(
     mut disk: Disk,
     leader: mpsc::Sender<WorkerMessage>,
 ) -> AbortOnDropHandle<()> {
-    AbortOnDropHandle::new(tokio::spawn(async move {
+    AbortOnDropHandle::new(drigs_client::spawn(async move {
         loop {
             disk.changed().await;
             // The number 0 makes the reply acknowledge no other report.

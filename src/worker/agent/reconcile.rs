@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use drigs_core::model::{Assignment, AttemptId, Bytes, MilliCpus, StopReason};
+use drigs_core::model::{Assignment, AttemptId, Bytes, Collect as _, MilliCpus, StopReason};
 
 /// The state of an attempt on this worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,8 +47,7 @@ pub fn reconcile(
     local: &BTreeMap<AttemptId, Local>,
     capacity: Capacity,
 ) -> Vec<Action> {
-    let assigned: BTreeSet<AttemptId> =
-        assignments.iter().map(|assignment| assignment.attempt).collect();
+    let assigned = assignments.iter().map(|assignment| assignment.attempt).into_set();
     let mut actions: Vec<Action> = local
         .iter()
         .filter(|(attempt, _)| !assigned.contains(attempt))

@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use tokio::{sync::watch, task::spawn_blocking};
+use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
@@ -20,7 +20,10 @@ use crate::{
     staging::Cache,
     system::private_account,
 };
-use drigs_core::model::{Assignment, Problem, ProblemKind, Removal, Timestamp, UserName, WorkerId};
+use drigs_client::spawn_blocking;
+use drigs_core::model::{
+    Assignment, Collect as _, Problem, ProblemKind, Removal, Timestamp, UserName, WorkerId,
+};
 
 pub struct Removals {
     all: BTreeMap<UserName, Removal>,
@@ -54,7 +57,7 @@ impl Removals {
     pub fn start(data: UserData) -> Removals {
         let (wanted, mut latest) = watch::channel(Times::new());
         let (report, progress) = watch::channel(Progress::default());
-        let task = tokio::spawn(async move {
+        let task = drigs_client::spawn(async move {
             loop {
                 let wanted = latest.borrow_and_update().clone();
                 for (user, at) in wanted {
@@ -84,7 +87,7 @@ impl Removals {
 
     pub fn update(&mut self, worker: WorkerId, all: &BTreeMap<UserName, Removal>) {
         let own = all.iter().filter(|(_, it)| worker <= it.last_worker);
-        self.wanted.send_replace(own.map(|(user, it)| (user.clone(), it.at)).collect());
+        self.wanted.send_replace(own.map(|(user, it)| (user.clone(), it.at)).into_map());
         self.all.clone_from(all);
     }
 

@@ -4,7 +4,7 @@
 use std::{io, time::Duration};
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use tokio::{sync::watch, task::spawn_blocking};
+use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
 
@@ -17,7 +17,10 @@ use crate::{
     },
     system::clock::BootTime,
 };
-use drigs_client::rpc::{dialer::Dialer, failover};
+use drigs_client::{
+    rpc::{dialer::Dialer, failover},
+    spawn_blocking,
+};
 use drigs_core::model::{Millis, Recipient, RunLease};
 
 /// Owns the background task that renews the worker's [run lease](drigs_core::model::RunLease).
@@ -40,7 +43,7 @@ impl Renewal {
     ) -> io::Result<Renewal> {
         let file = Contact::open_renewals(&dir, &identity.boot_id)?;
         let (identity, updates) = watch::channel(identity.clone());
-        let task = tokio::spawn(run(dir, disk, dialer, file, updates));
+        let task = drigs_client::spawn(run(dir, disk, dialer, file, updates));
         Ok(Renewal { identity, _task: AbortOnDropHandle::new(task) })
     }
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, io, sync::Arc};
 
 use anyhow::Context as _;
 use futures::FutureExt;
-use tokio::task::{spawn_blocking, unconstrained};
+use tokio::task::unconstrained;
 use tracing::{error, info, warn};
 
 use super::{
@@ -44,7 +44,10 @@ use crate::{
     supervisor::{Event, Events, Supervisor},
     system::{clock::BootTime, logind, machine},
 };
-use drigs_client::rpc::session::{Report, Welcome};
+use drigs_client::{
+    rpc::session::{Report, Welcome},
+    spawn_blocking,
+};
 use drigs_core::model::{
     Assignment, AttemptId, EndReason, Ending, Epoch, HostPaths, HostStatus, IndexSet, JobSpec,
     LostAfter, Millis, StopReason,
@@ -356,7 +359,7 @@ impl Runner {
                     .assignment(attempt)
                     .is_some_and(|it| test_pauses::are_wanted(&it.spec))
                 {
-                    tokio::spawn(test_pauses::run(self.dir().attempt(attempt), main));
+                    drigs_client::spawn(test_pauses::run(self.dir().attempt(attempt), main));
                 }
                 self.attempts.set_running(attempt, shim);
                 self.metrics.on_start(attempt, shim);
@@ -623,7 +626,7 @@ impl Runner {
         self.attempts.remove(&attempts);
         attempts.iter().for_each(|attempt| _ = self.metrics.remove(*attempt));
         let forget = self.supervisor.forget(attempts.clone());
-        tokio::spawn(cleanup::archive(
+        drigs_client::spawn(cleanup::archive(
             forget,
             attempts,
             self.dir().clone(),

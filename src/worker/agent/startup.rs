@@ -20,7 +20,7 @@ pub async fn ensure_idle(root: PathBuf, found: &[Found]) -> anyhow::Result<()> {
     if live > 0 {
         return Err(identity::IdentityConflict::Orphans(root.display().to_string(), live).into());
     }
-    let left = tokio::task::spawn_blocking(move || {
+    let left = drigs_client::spawn_blocking(move || {
         let shims = orphans::shims_of(&root);
         if !shims.is_empty() {
             let jobs = shims.len();
@@ -41,7 +41,7 @@ pub async fn ensure_idle(root: PathBuf, found: &[Found]) -> anyhow::Result<()> {
 
 pub async fn find_cgroups(dir: &DataDir, limits: bool) -> Arc<Groups> {
     let root = dir.root().to_owned();
-    let found = tokio::task::spawn_blocking(move || Groups::find(&root, limits)).await;
+    let found = drigs_client::spawn_blocking(move || Groups::find(&root, limits)).await;
     Arc::new(found.unwrap_or_default())
 }
 

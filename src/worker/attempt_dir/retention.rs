@@ -14,7 +14,7 @@ use crate::system::{
     space::{Amount, Space},
     tree,
 };
-use drigs_core::model::{AttemptId, IndexSet};
+use drigs_core::model::{AttemptId, IndexSet, Sort as _};
 
 /// Limits on the number, size and age of the finished attempts whose output a worker keeps. The newest are kept.
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +43,7 @@ const RETRY_BYTES: u64 = 1 << 20;
 /// number deleted.
 pub fn prune(dir: &DataDir, retention: &Retention) -> io::Result<usize> {
     let mut archived = Archived::list(dir)?;
-    archived.sort_by_key(|archived| std::cmp::Reverse(archived.at));
+    archived.order_by_key(|archived| std::cmp::Reverse(archived.at));
     let now = SystemTime::now();
     let (mut kept, mut bytes, mut removed) = (Vec::new(), 0, 0);
     for archived in archived {
@@ -68,7 +68,7 @@ pub fn prune(dir: &DataDir, retention: &Retention) -> io::Result<usize> {
 /// others their output.
 fn evict(mut archived: Vec<Archived>, shortfall: Amount) -> usize {
     let scarce = |it: Amount| if shortfall.bytes > 0 { it.bytes } else { it.inodes };
-    archived.sort_by_key(|it| scarce(it.size));
+    archived.order_by_key(|it| scarce(it.size));
     let mut left: u64 = archived.iter().map(|it| scarce(it.size)).sum();
     let (mut needed, mut removed) = (scarce(shortfall), 0);
     while needed > 0
@@ -101,7 +101,7 @@ pub(crate) fn free_space(dir: &DataDir, needed: u64, margin: u64) -> bool {
     if archived.iter().map(|it| it.size.bytes).sum::<u64>() < needed {
         return false;
     }
-    archived.sort_by_cached_key(|Archived { path, at, .. }| {
+    archived.order_by_key(|Archived { path, at, .. }| {
         (path.join(KEEP).exists(), !path.join(FILES).exists(), *at)
     });
     let (mut bytes, mut removed) = (0, 0);

@@ -4,7 +4,7 @@ use std::{fs, io};
 
 use super::{AttemptDir, DataDir, Ended, Exit, Launch, Status, layout::with_path};
 use crate::system::process::Process;
-use drigs_core::model::AttemptId;
+use drigs_core::model::{AttemptId, Sort as _};
 
 /// An attempt whose directory the worker finds on disk at startup.
 #[derive(Clone, Debug)]
@@ -52,7 +52,7 @@ pub fn scan(dir: &DataDir, boot_id: &str) -> io::Result<Vec<Found>> {
         let state = state.map_err(|error| with_path(attempt_dir.path(), &error))?;
         found.push(Found { attempt, launch, state });
     }
-    found.sort_by_key(|found| found.attempt);
+    found.order_by_key(|found| found.attempt);
     Ok(found)
 }
 

@@ -1,7 +1,6 @@
 //! Finds the cgroups below which a worker may create its own.
 
 use std::{
-    collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
 };
@@ -10,7 +9,7 @@ use super::{
     Group, Kind,
     group::{MEMORY_AND_SWAP_LIMIT, PROBE, SWAP_MAX},
 };
-use drigs_core::model::{Bytes, MilliCpus};
+use drigs_core::model::{Bytes, Collect as _, MilliCpus, Sort as _};
 
 /// A cgroup below which child cgroups can be created, and the controllers that it offers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,7 +98,7 @@ impl ParentCgroup {
         Group {
             path: self.dir.join(name),
             kind: self.kind,
-            settings: BTreeMap::from_iter(settings),
+            settings: settings.into_map(),
             has_device_filter: false,
         }
     }
@@ -194,7 +193,7 @@ impl Hierarchy {
         let own = (self.own.as_path(), self.is_delegated(is_delegated));
         let dirs = self.service(is_delegated).map(|dir| (dir, true)).into_iter().chain([own]);
         let mut parents = Vec::from_iter(dirs.flat_map(|(dir, is_ours)| unified_at(dir, is_ours)));
-        parents.sort_by_key(|parent| !(parent.memory || parent.cpus));
+        parents.order_by_key(|parent| !(parent.memory || parent.cpus));
         parents
     }
 }

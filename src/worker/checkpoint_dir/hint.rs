@@ -11,6 +11,7 @@ use super::formats::{ACCELERATE_STATE, Integrity};
 use super::names::{is_last, is_log, is_temporary, is_weights, series, step};
 use super::scan::{Entry, LATEST, Listing, Role, read_pointer};
 use drigs_client::blob::{self, Dir};
+use drigs_core::model::Sort as _;
 
 /// A file such as `last.pt` that is written this soon after a numbered checkpoint is a copy of it. The numbered one is preferred,
 /// because it gives the job its step.
@@ -43,7 +44,7 @@ pub fn hint(path: &Path, notices: &mut Vec<String>) -> Option<String> {
             candidates.push((at.unwrap_or(modified), name));
         }
     }
-    candidates.sort_by_cached_key(|(at, name)| Reverse((*at, is_last(name), step(name))));
+    candidates.order_by_key(|(at, name)| Reverse((*at, is_last(name), step(name))));
     let mut names: Vec<&str> = candidates.iter().map(|(_, name)| name.as_str()).collect();
 
     let latest = read_pointer(&dir, Path::new(LATEST)).filter(|it| dir.exists(it));
@@ -62,7 +63,7 @@ pub fn hint(path: &Path, notices: &mut Vec<String>) -> Option<String> {
 
     // Other names may be settings, or an export of the weights alone.
     let is_preferred = |name: &str| step(name).is_some() || is_last(name);
-    names.sort_by_key(|name| !is_preferred(name));
+    names.order_by_key(|name| !is_preferred(name));
     let (mut fallback, mut has_half_written) = (None::<&str>, false);
     for (index, &name) in names.iter().enumerate() {
         if !is_preferred(name) && fallback.is_some_and(is_preferred) {

@@ -13,6 +13,7 @@ use cap_std::fs::{MetadataExt as _, OpenOptions, OpenOptionsExt as _};
 use super::formats::{self, ACCELERATE_STATE, DCP_METADATA, Integrity, TRAINER_STATE};
 use super::names::{self, has_extension, is_log, is_weights};
 use drigs_client::blob::{Dir, Stamp};
+use drigs_core::model::{Collect as _, Sort as _};
 
 /// Name of the link or text file with which a job names the checkpoint to restore (DeepSpeed's convention).
 pub const LATEST: &str = "latest";
@@ -97,7 +98,7 @@ impl Listing {
             let is_entry = listing.entries.iter().any(|it| it.name == target);
             is_entry.then(|| (path.to_string_lossy().into_owned(), target))
         });
-        listing.pointers = pointers.collect();
+        listing.pointers = pointers.into_map();
         Ok(listing)
     }
 
@@ -153,7 +154,7 @@ impl Listing {
             listing.entries.push(Entry::new(&path, files, listing.directories.get(&path)));
         }
         // Within one tick of the clock, `step-10` is newer than `step-9`.
-        listing.entries.sort_by_cached_key(|it| (it.modified, it.name.len(), it.name.clone()));
+        listing.entries.order_by_key(|it| (it.modified, it.name.len(), it.name.clone()));
         Ok(listing)
     }
 
@@ -183,7 +184,7 @@ impl Listing {
             }
             count == 0 || entry.all_files().next().is_some()
         });
-        self.entries.sort_by_key(|it| it.modified);
+        self.entries.order_by_key(|it| it.modified);
     }
 
     pub fn files(&self) -> impl Iterator<Item = (&PathBuf, &Version)> {

@@ -49,7 +49,7 @@ pub async fn run(data_dir: &Path, dry_run: bool) -> anyhow::Result<()> {
         ));
     }
     let dir = DataDir::at(data_dir);
-    let leftovers = tokio::task::spawn_blocking(move || find(&dir)).await?;
+    let leftovers = drigs_client::spawn_blocking(move || find(&dir)).await?;
     for it in &leftovers {
         let left: Vec<String> = it.found.iter().map(|it| describe(it.pid)).collect();
         // The Python client parses " has left " and "(pid N)".
@@ -61,7 +61,7 @@ pub async fn run(data_dir: &Path, dry_run: bool) -> anyhow::Result<()> {
     if dry_run || leftovers.is_empty() {
         return Ok(());
     }
-    let left = tokio::task::spawn_blocking(move || terminate(&leftovers)).await?;
+    let left = drigs_client::spawn_blocking(move || terminate(&leftovers)).await?;
     ensure!(
         left == 0,
         "{} survived SIGKILL, probably blocked in the kernel (for example in the GPU driver)",

@@ -28,6 +28,7 @@ use crate::{
         private_account::{self, CONTROLLER},
     },
 };
+use drigs_core::model::Collect as _;
 
 const NAME: &str = "accounts";
 const SEPARATE: &str = "run the worker as root with `--run-as per-user`, and the controller as `drigs-controller`; \"Separating the accounts\" in docs/administration/install.md has the commands";
@@ -122,7 +123,7 @@ fn job_accounts(run_as: &RunAs, files: &BTreeSet<PathBuf>) -> anyhow::Result<Vec
     let owners = files.iter().filter_map(|file| name_of(fs::metadata(file).ok()?.uid()));
     let (id, (name, groups, home, shell)) = (private_account::IDS.end, Default::default());
     let mut accounts = vec![Account { name, uid: id, gid: id, groups, home, shell }];
-    for name in local.chain(owners).collect::<BTreeSet<_>>() {
+    for name in local.chain(owners).into_set() {
         let Some(account) = Account::find(&name)? else { continue };
         let is_used = if run_as.is_per_user() {
             private_account::IDS.contains(&account.uid)

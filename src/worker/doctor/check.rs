@@ -8,7 +8,7 @@ pub(super) const CONTROLLERS: &str = "controllers";
 const TOOL_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    tokio::task::spawn_blocking(work).await.expect("a check does not panic")
+    drigs_client::spawn_blocking(work).await.expect("a check does not panic")
 }
 
 pub(super) fn tool_output(program: &str, arguments: &[&str]) -> io::Result<String> {

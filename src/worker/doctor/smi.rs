@@ -1,11 +1,12 @@
 //! Compares what DRIGS reads through NVML with what `nvidia-smi` prints.
 
-use std::{collections::BTreeSet, io};
+use std::io;
 
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{Check, tool_output};
 use crate::gpu::nvml::snapshot::{Card, Part};
+use drigs_core::model::Collect as _;
 
 pub const NAME: &str = "nvidia-smi";
 const REPORT_A_BUG: &str =
@@ -53,8 +54,8 @@ impl Report {
     /// Compares the output of `nvidia-smi` with NVML readings taken before and after it ran. Any value between the two readings
     /// matches, so a busy GPU causes no false alarm.
     pub fn compare(&self, readings: &[Card]) -> Vec<Check> {
-        let nvml: BTreeSet<_> = readings.iter().map(|card| &card.uuid).collect();
-        let smi: BTreeSet<_> = self.gpus.iter().map(|row| &row.uuid).collect();
+        let nvml = readings.iter().map(|card| &card.uuid).into_set();
+        let smi = self.gpus.iter().map(|row| &row.uuid).into_set();
         let mut checks = Vec::new();
         for uuid in nvml.symmetric_difference(&smi) {
             let source = if nvml.contains(uuid) { "DRIGS" } else { NAME };

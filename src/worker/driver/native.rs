@@ -14,7 +14,7 @@ use crate::{
     system::account::Account,
 };
 use drigs_core::model::{
-    GpuUuid, TaskId,
+    Collect as _, GpuUuid, TaskId,
     submit_context::{self, RESOLVED_AT_START, SUBMIT_DIR},
 };
 
@@ -95,13 +95,13 @@ fn environment(
     inherited: impl Iterator<Item = (String, String)>,
     nonce: &str,
 ) -> BTreeMap<String, String> {
-    let captured: BTreeMap<String, String> = submit_context::captured(&work.env).collect();
+    let captured = submit_context::captured(&work.env).into_map();
     // Programs prefer `https_proxy` to `HTTPS_PROXY`, so the user's variable replaces both spellings.
     let is_users =
         |name: &str| work.env.keys().chain(captured.keys()).any(|it| it.eq_ignore_ascii_case(name));
-    let mut env: BTreeMap<String, String> = inherited
+    let mut env = inherited
         .filter(|(name, _)| is_inherited(name) || (is_proxy(name) && !is_users(name)))
-        .collect();
+        .into_map();
     if work.steps.is_none() {
         env.extend(defaults(work));
     }

@@ -12,7 +12,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::env::affects_client;
 use crate::attempt_dir::Launch;
-use drigs_core::model::submit_context::Variables;
+use drigs_core::model::{Collect as _, submit_context::Variables};
 
 /// Prefixes of the environment variables that identify a job and select its GPUs. A secret may not have such a name.
 const RESERVED: [&str; 3] = ["DRIGS_", "CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES"];
@@ -62,7 +62,7 @@ impl SecretEnv {
         file.read_exact_at(&mut bytes, 0)?;
         let text = String::from_utf8_lossy(&bytes);
         let entries = text.split('\0').filter_map(|entry| entry.split_once('='));
-        Ok(entries.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
+        Ok(entries.map(|(name, value)| (name.to_owned(), value.to_owned())).into_map())
     }
 }
 

@@ -119,7 +119,7 @@ impl Gpus {
         let (watcher, mut snapshot) = nvml::Watcher::new(library, data_dir, boot_id);
         let must_close = watcher.must_close.clone();
         let poll_now = Arc::new(Notify::new());
-        let watcher = AbortOnDropHandle::new(tokio::spawn(watcher.run(poll_now.clone())));
+        let watcher = AbortOnDropHandle::new(drigs_client::spawn(watcher.run(poll_now.clone())));
         // After a timeout, the snapshot still holds the GPUs from the worker's previous run.
         let _ = timeout(FIRST_POLL_TIMEOUT, snapshot.changed()).await;
         let guard = Guard::new(guard);

@@ -16,12 +16,12 @@ use tokio::{
         UnixStream,
         unix::{OwnedReadHalf, OwnedWriteHalf},
     },
-    task::spawn_blocking,
     time::timeout,
 };
 
 use super::{ARGUMENT, SOCKET, build_id, descriptors};
 use crate::{attempt_dir::DataDir, driver::secrets::SecretEnv};
+use drigs_client::spawn_blocking;
 use drigs_core::model::AttemptId;
 
 /// Timeout of the handshake with the launcher, the helper process that starts jobs. After a worker restart, the launcher answers

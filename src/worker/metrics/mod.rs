@@ -8,7 +8,6 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
-use tokio::task::spawn_blocking;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
@@ -23,7 +22,8 @@ use crate::{
         process::{Process, Stat},
     },
 };
-use drigs_core::model::{AttemptId, Bytes, Metrics, Millis};
+use drigs_client::spawn_blocking;
+use drigs_core::model::{AttemptId, Bytes, Collect as _, Metrics, Millis};
 
 /// Records the resource usage of each attempt on this worker, until the attempt's result is reported.
 pub struct Recorder {
@@ -57,7 +57,7 @@ impl Recorder {
     /// Starts sampling resource usage, and loads the saved metrics of the attempts that were `found` on disk at startup.
     pub fn start(dir: &DataDir, found: &[Found]) -> Recorder {
         let entries = Entries::default();
-        let sampler = AbortOnDropHandle::new(tokio::spawn(entries.clone().run(dir.clone())));
+        let sampler = AbortOnDropHandle::new(drigs_client::spawn(entries.clone().run(dir.clone())));
         let recorder = Recorder { entries, _sampler: sampler };
         for Found { attempt, launch, state } in found {
             let Some(launch) = launch else { continue };
@@ -127,7 +127,7 @@ impl Recorder {
             entry.reported = Some((now, samples));
             Some((*attempt, entry.recording.to_metrics()))
         };
-        self.entries.0.lock().iter_mut().filter_map(update).collect()
+        self.entries.0.lock().iter_mut().filter_map(update).into_map()
     }
 
     /// Stops recording an attempt's metrics, and returns them if there are any.

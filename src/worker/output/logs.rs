@@ -26,7 +26,7 @@ const MAX_TAIL_BYTES: u64 = 4 << 20;
 /// Sends the requested job output to the controller. Runs in a separate task, so that a slow client does not block the worker.
 pub fn send(dir: DataDir, hub: HubClient, stream: u64, request: LogRequest) {
     // The task exits at the end of the output, or when the controller closes the stream.
-    tokio::spawn(async move {
+    drigs_client::spawn(async move {
         if let Err(error) = hub.upload_log(stream, chunks(dir, request)).await {
             debug!(stream, %error, "streaming a job's output to the controller ended early");
         }
@@ -184,7 +184,7 @@ fn tail_offset(dir: &AttemptDir, rank: Option<u32>, lines: u64) -> io::Result<u6
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
-    tokio::task::spawn_blocking(work).await.map_err(internal)
+    drigs_client::spawn_blocking(work).await.map_err(internal)
 }
 
 fn not_found(task: TaskId) -> ApiError {

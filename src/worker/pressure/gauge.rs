@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::system::space::Amount;
-use drigs_core::model::{AttemptId, Bytes, counted};
+use drigs_core::model::{AttemptId, Bytes, Collect as _, counted};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resource {
@@ -78,7 +78,7 @@ impl Gauge {
             .iter()
             .filter(|(uid, it)| **uid != 0 && it.total() > least)
             .map(|(uid, _)| *uid)
-            .collect()
+            .into_set()
     }
 }
 

@@ -25,7 +25,7 @@ use crate::{
     config::Config,
     system::{clock::CLOCK_TICK, space::Space},
 };
-use drigs_core::model::{AttemptId, JobSpec, Problem, ProblemKind};
+use drigs_core::model::{AttemptId, Collect as _, JobSpec, Problem, ProblemKind};
 
 pub enum Request {
     Enable(bool),
@@ -282,7 +282,7 @@ impl Watch {
             let shared = survey.shared.get(&uid_of(launch)).copied().unwrap_or_default();
             (id, survey.own.get(&id).copied().unwrap_or_default().taken(shared, wrote))
         };
-        let victim = gauge.victim(&writers.iter().map(taken).collect());
+        let victim = gauge.victim(&writers.iter().map(taken).into_map());
         if has_fallen || victim.is_some() {
             self.begin_period(now, wrote);
         }
@@ -304,7 +304,7 @@ impl Watch {
 }
 
 fn counters(writers: &[Writer]) -> BTreeMap<AttemptId, u64> {
-    writers.iter().map(|it| (it.launch.attempt, it.wrote())).collect()
+    writers.iter().map(|it| (it.launch.attempt, it.wrote())).into_map()
 }
 
 fn unix_time() -> Duration {

@@ -24,7 +24,7 @@ use crate::{
         tree::{self, Next},
     },
 };
-use drigs_core::model::AttemptId;
+use drigs_core::model::{AttemptId, Sort as _};
 
 /// A running attempt.
 pub struct Writer {
@@ -184,7 +184,7 @@ impl Survey {
     /// Describes the largest holdings of at least `least`.
     pub fn holders(&self, resource: Resource, least: u64) -> String {
         let mut all = Vec::from_iter(self.held.iter().filter(|(_, it)| **it >= least));
-        all.sort_by_key(|(_, amount)| std::cmp::Reverse(**amount));
+        all.order_by_key(|(_, amount)| std::cmp::Reverse(**amount));
         let describe = |((uid, dir), amount): (&(u32, PathBuf), &u64)| {
             format!("; {} has {} in {}", account_name(*uid), resource.show(*amount), dir.display())
         };

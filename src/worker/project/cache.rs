@@ -16,7 +16,7 @@ use tracing::{info, warn};
 use super::Entry;
 use crate::attempt_dir::{DataDir, allow_traversal, remove_tree};
 use crate::system::{space::Space, tree};
-use drigs_core::model::{Bytes, UserName};
+use drigs_core::model::{Bytes, Sort as _, UserName};
 
 const USERS: &str = "caches";
 const DATASETS: &str = "datasets";
@@ -186,7 +186,7 @@ pub fn trim(data: &DataDir, limits: Limits) {
         !(it.image().is_some_and(is_old) && it.evict())
     });
     users.extend(trim_to(images, limits.all_images));
-    users.sort_by_cached_key(Entry::used_at);
+    users.order_by_key(Entry::used_at);
     let is_low = |_: &&Entry| Space::of(data.root()).is_ok_and(|it| !it.shortfall().is_zero());
     users.iter().take_while(is_low).for_each(|entry| _ = entry.evict());
 }
@@ -244,7 +244,7 @@ fn list(parent: &Path) -> Vec<Entry> {
             entries.push(Entry(found.path()));
         }
     }
-    entries.sort_by_cached_key(Entry::used_at);
+    entries.order_by_key(Entry::used_at);
     entries
 }
 

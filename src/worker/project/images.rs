@@ -28,7 +28,7 @@ use crate::{
     },
     system::{account::Account, sys::SingleThreaded},
 };
-use drigs_core::model::{Container, Pull, submit_context::Variables};
+use drigs_core::model::{Collect as _, Container, Pull, submit_context::Variables};
 
 const ROOT: &str = "root";
 const CONFIG: &str = "config.json";
@@ -221,7 +221,7 @@ fn enroot_config(root: &Path) -> ImageConfig {
             (name.to_owned(), unquoted.unwrap_or(value).to_owned())
         })
         .filter(|(name, _)| name != "HOME")
-        .collect();
+        .into_map();
     ImageConfig { variables, ..ImageConfig::default() }
 }
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, path::Path};
 
 use super::{ENV_DIR, Entry, JobDirs, Setup, datasets, programs, results, settings::LocalDataset};
 use crate::{attempt_dir::DataDir, driver::Work, system::account::Account};
-use drigs_core::model::{Assignment, UserName};
+use drigs_core::model::{Assignment, Collect as _, UserName};
 
 /// Returns the attempt's directories and setup, and adds their variables and mounts to `work`. `owners` has the accounts of the
 /// users whose commands fill the job's datasets. A job `in_apptainer` always has a setup, in which it gets its image.
@@ -46,7 +46,7 @@ pub fn plan(
         cuda: None,
         dir: dir.path().join(ENV_DIR),
         environment: project.environment.clone(),
-        programs: programs::all().map(|(it, path)| (it.program().to_owned(), path)).collect(),
+        programs: programs::all().map(|(it, path)| (it.program().to_owned(), path)).into_map(),
         command: project.setup.clone(),
         git: project.git.clone().filter(|it| {
             it.history.is_some() && project.environment.is_some() && spec.working_dir.is_none()

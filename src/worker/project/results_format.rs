@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Deserializer, from_str, value::RawValue};
 
-use drigs_core::model::{Results, counted};
+use drigs_core::model::{Collect as _, Results, Sort as _, counted};
 
 pub const VARIABLE: &str = "DRIGS_RESULTS_FILE";
 
@@ -58,7 +58,7 @@ pub fn parse(bytes: &[u8]) -> Results {
         );
     }
     Results {
-        values: values.into_iter().filter_map(|(name, it)| Some((name, it?))).collect(),
+        values: values.into_iter().filter_map(|(name, it)| Some((name, it?))).into_map(),
         ..results
     }
 }
@@ -82,7 +82,7 @@ pub fn fit(results: &mut Results) {
             counted(values.len(), "value")
         ),
     );
-    values.sort_by_key(|(name, it)| (it.len() / 64, name.matches('.').count()));
+    values.order_by_key(|(name, it)| (it.len() / 64, name.matches('.').count()));
     let mut room = Results::MAX_SIZE - results.size();
     for (name, value) in values {
         if let Some(left) = room.checked_sub(name.len() + value.len()) {
@@ -147,7 +147,7 @@ fn flatten_document(text: &str, is_whole: &mut bool) -> Option<Values> {
 fn flatten(name: String, text: &str, values: &mut Values) -> bool {
     // Escapes would hide a secret from the masking, so only a list without them stays text.
     let list = from_str::<Vec<&RawValue>>(text).ok().filter(|_| text.contains('\\'));
-    let items = list.map(|it| Object::from_iter((0..).map(|index: u32| index.to_string()).zip(it)));
+    let items = list.map(|it| (0..).map(|index: u32| index.to_string()).zip(it).into_map());
     let Some(members) = items.or_else(|| from_str(text).ok()) else {
         let value = from_str(text).unwrap_or_else(|_| Some(text.lines().map(str::trim).collect()));
         return values.insert(name, value).is_none();

@@ -13,6 +13,7 @@ use crate::{
         sys,
     },
 };
+use drigs_core::model::Collect as _;
 
 #[derive(Debug, Default)]
 pub struct Freezer {
@@ -32,7 +33,7 @@ impl Freezer {
         if let Some(group) = scope.group.as_ref().filter(|group| group.set_frozen(true).is_ok()) {
             self.group.get_or_insert_with(|| group.clone());
         }
-        let frozen: BTreeSet<i32> = self.group.iter().flat_map(Group::members).collect();
+        let frozen = self.group.iter().flat_map(Group::members).into_set();
         for stat in scope.processes(shim).iter().filter(|it| !frozen.contains(&it.process.pid)) {
             if self.suspend(stat.process) && !self.suspended.contains(&stat.process) {
                 self.suspended.push(stat.process);

@@ -23,7 +23,7 @@ use crate::{
         sys::{self, Reaped, SingleThreaded, WaitStatus},
     },
 };
-use drigs_core::model::{Millis, submit_context::RESOLVED_AT_START};
+use drigs_core::model::{Collect as _, Millis, submit_context::RESOLVED_AT_START};
 
 /// The reason why a hook did not succeed.
 #[derive(Debug)]
@@ -80,7 +80,7 @@ pub fn epilog(
     let outcome = exit.to_ending();
     let code = outcome.exit_code.map(|code| ("DRIGS_EXIT_CODE", code.to_string()));
     let end = [("DRIGS_END_REASON", outcome.reason.to_string())].into_iter().chain(code);
-    let end = end.map(|(name, value)| (name.to_owned(), value)).collect();
+    let end = end.map(|(name, value)| (name.to_owned(), value)).into_map();
     match run(proof, dir, launch, ("epilog", program), end, |_| None) {
         Ok(()) | Err(HookError::Cancelled(_)) => None,
         Err(HookError::Failed(reason)) => Some(reason),
@@ -146,8 +146,7 @@ fn run(
 fn as_launch(launch: &Launch, program: &str, extra_env: BTreeMap<String, String>) -> Launch {
     let is_passed = |name: &str| name.starts_with("DRIGS_") || name == "CUDA_VISIBLE_DEVICES";
     let passed = launch.env.iter().filter(|(name, _)| is_passed(name));
-    let mut env: BTreeMap<String, String> =
-        passed.map(|(name, value)| (name.clone(), value.clone())).collect();
+    let mut env = passed.map(|(name, value)| (name.clone(), value.clone())).into_map();
     if let Some(devices) = env.get_mut("CUDA_VISIBLE_DEVICES") {
         // The job's indices are not valid outside its cgroup or container.
         *devices = gpu_env::uuid_list(&launch.held.gpus);

@@ -4,7 +4,7 @@
 //! from the top down: a forwarded signal then merges with the pending one.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     fs::{self, File},
     os::{
         fd::AsRawFd as _,
@@ -25,6 +25,7 @@ use crate::{
         process::{self, Process, Stat},
     },
 };
+use drigs_core::model::Collect as _;
 
 /// How long a wrapper gets to forward the signal.
 const FORWARD_TIME: Duration = Duration::from_millis(200);
@@ -88,12 +89,12 @@ pub fn send(delivery: &Delivery<'_>, mut find: impl FnMut() -> Vec<Stat>) -> Vec
         targets.partition(|it| it.process.listens_to(signal));
     remove_readers(&mut others, &handlers);
     let outputs = handlers.iter().flat_map(|it| [(it.process, 1), (it.process, 2)]);
-    let outputs = BTreeMap::from_iter(outputs.filter_map(|it| Some((pipe(it.0, it.1)?, it))));
+    let outputs = outputs.filter_map(|it| Some((pipe(it.0, it.1)?, it))).into_map();
     let pipes = outputs.into_values().filter_map(open_pipe).take(MAX_PIPES).collect();
     handlers.iter().chain(&others).for_each(|it| _ = it.process.signal(signal));
     for _ in (0..MAX_WRAPPERS).filter(|_| delivery.waits_for_wrappers) {
         let roots = Vec::from_iter(handlers.iter().map(|it| it.process));
-        let wrapped = BTreeSet::from_iter(process::descendants(&all, &roots, |_| true));
+        let wrapped = process::descendants(&all, &roots, |_| true).into_set();
         let topmost = Vec::from_iter(handlers.extract_if(.., |it| !wrapped.contains(&it.process)));
         if handlers.is_empty() {
             break;
@@ -124,7 +125,7 @@ fn can_suspend(stat: &Stat, reaper: i32) -> bool {
 /// Removes the processes that read the output of `writers`, such as `tee`. They end with their input, and so pass all of it on.
 fn remove_readers(candidates: &mut Vec<Stat>, writers: &[Stat]) {
     let outputs = writers.iter().flat_map(|it| [1, 2].map(|number| pipe(it.process, number)));
-    let outputs = BTreeSet::from_iter(outputs.flatten());
+    let outputs = outputs.flatten().into_set();
     let reads = |it: &mut Stat| pipe(it.process, 0).is_some_and(|it| outputs.contains(&it));
     let readers = Vec::from_iter(candidates.extract_if(.., reads));
     if !readers.is_empty() {

@@ -49,7 +49,7 @@ use crate::{
     },
 };
 use drigs_client::telemetry::print_stderr;
-use drigs_core::model::{EndReason, Millis, Timestamp, submit_context::Variables};
+use drigs_core::model::{Collect as _, EndReason, Millis, Timestamp, submit_context::Variables};
 
 /// How long the other ranks may keep running after one rank fails. The first rank to exit may only have noticed a peer's crash,
 /// so this gives that peer time to exit with its own error.
@@ -504,7 +504,7 @@ impl Shim {
         if let Some(masker) = &self.masker {
             let mask = |text: &str| masker.mask_text(text);
             results.values =
-                results.values.iter().map(|(name, it)| (mask(name), mask(it))).collect();
+                results.values.iter().map(|(name, it)| (mask(name), mask(it))).into_map();
         }
         project::results_format::fit(&mut results);
         if let Some(error) = &results.error {

@@ -1,7 +1,7 @@
 //! The shim's periodic look at its job's processes. It makes the kernel kill them if the shim dies, even together with the watchdog
 //! and the agent, and it finds processes that the watchdog could not pause.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use rustix::{
     io::Errno,
@@ -18,7 +18,7 @@ use crate::{
         sys::{KillOnDeath, KillTarget},
     },
 };
-use drigs_core::model::Millis;
+use drigs_core::model::{Collect as _, Millis};
 
 pub struct Tracker {
     scope: Scope,
@@ -66,14 +66,14 @@ impl Tracker {
     }
 
     fn set_triggers(&mut self, processes: &[Stat]) {
-        let pids: BTreeSet<i32> = processes.iter().map(|stat| stat.process.pid).collect();
+        let pids = processes.iter().map(|stat| stat.process.pid).into_set();
         // A process can join the group of another job, so a group counts only if one of the job's processes has created it.
         let target = |stat: &Stat| {
             let group = KillTarget::Group(stat.group);
             let is_ours = pids.contains(&stat.group) || self.triggers.contains_key(&group);
             if is_ours { group } else { KillTarget::Process(stat.process.pid) }
         };
-        let targets: BTreeSet<KillTarget> = processes.iter().map(target).collect();
+        let targets = processes.iter().map(target).into_set();
         self.triggers.retain(|target, _| targets.contains(target));
         for target in targets {
             if self.triggers.len() < MAX_TRIGGERS && !self.triggers.contains_key(&target) {

@@ -8,7 +8,7 @@ use std::{
 
 use super::{glob, plan::Plan, user, working_dir::WorkingDir};
 use drigs_client::blob::{self, Entry, Sink, WalkOptions, Walked};
-use drigs_core::model::{EndReason, Ending};
+use drigs_core::model::{Collect as _, EndReason, Ending};
 
 /// Maximum number of problems or notes that an outcome's message lists.
 const MAX_LISTED: usize = 3;
@@ -30,7 +30,7 @@ pub fn read(plan: Plan, sink: &mut dyn Sink) -> blob::Result<Walked> {
     for pattern in &plan.artifacts {
         paths.extend(glob::expand(dir.root(), Path::new(pattern))?);
     }
-    let uploaded = paths.iter().filter_map(|path| blob::relative_path(path).ok()).collect();
+    let uploaded = paths.iter().filter_map(|path| blob::relative_path(path).ok()).into_set();
     let mut check = LinkCheck { sink, uploaded, notes: Vec::new() };
     let mut walked = blob::walk(dir.root(), &paths, WalkOptions::default(), &mut check)?;
     walked.skipped.append(&mut check.notes);

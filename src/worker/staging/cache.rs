@@ -15,7 +15,6 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::fs::{ioctl_ficlone, statvfs};
 use tempfile::{NamedTempFile, TempPath, tempfile_in};
-use tokio::task::spawn_blocking;
 
 use crate::{
     attempt_dir::create_private,
@@ -25,6 +24,7 @@ use drigs_client::api::{
     Answer,
     blob::{ChunkStore, MAX_CHUNK_SIZE},
 };
+use drigs_client::spawn_blocking;
 use drigs_core::model::BlobHash;
 
 /// The cache may use at most 1/N of the available disk space, where N is this value. Space that the cache already uses counts as

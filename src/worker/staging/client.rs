@@ -165,7 +165,7 @@ impl ChunkStore for Client {
             put.await?;
             transferred.fetch_add(chunks.iter().map(|it| it.len() as u64).sum(), Relaxed);
             if let Some((cache, owner)) = keep_in {
-                let _ = tokio::task::spawn_blocking(move || cache.add(&owner, &chunks)).await;
+                let _ = drigs_client::spawn_blocking(move || cache.add(&owner, &chunks)).await;
             }
             Ok(())
         })

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::watch, task::spawn_blocking};
+use tokio::sync::watch;
 
 use super::{
     client::Client,
@@ -25,7 +25,10 @@ use crate::{
     },
     system::account::Account,
 };
-use drigs_client::blob::{self, Dir, Extractor, Limits, Tree};
+use drigs_client::{
+    blob::{self, Dir, Extractor, Limits, Tree},
+    spawn_blocking,
+};
 use drigs_core::model::{Bytes, TreeRef};
 
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -51,7 +54,7 @@ impl DatasetDownload {
         let Some(lock) = self.lock(&client).await? else { return Ok(()) };
         let (_caller, waits) = watch::channel(());
         let client = Client { fallback: Some((waits, Arc::new(preparation))), ..client };
-        tokio::spawn(self.fill([held, lock], client)).await?
+        drigs_client::spawn(self.fill([held, lock], client)).await?
     }
 
     async fn fill(self, lock: [File; 2], client: Client) -> anyhow::Result<()> {

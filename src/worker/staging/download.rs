@@ -13,10 +13,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use tokio::{
-    sync::oneshot,
-    task::{JoinHandle, spawn_blocking},
-};
+use tokio::{sync::oneshot, task::JoinHandle};
 
 use super::{
     cache::Cache,
@@ -39,7 +36,10 @@ use crate::{
 };
 use drigs_client::api::{ErrorKind, blob::ChunkStore};
 use drigs_client::blob::{self, Dir, Extractor, Limits, Tree};
-use drigs_client::rpc::{dialer::Dialer, secret_service::JOB_TOKEN};
+use drigs_client::{
+    rpc::{dialer::Dialer, secret_service::JOB_TOKEN},
+    spawn_blocking,
+};
 use drigs_core::model::{
     Assignment, AttemptId, Bytes, DatasetSource, Downloads, InputTree, TreeRef, UserName,
     submit_context::SUBMIT_DIR,
@@ -425,7 +425,7 @@ impl Draft {
     ) -> (Draft, JoinHandle<()>) {
         // A task removes the directory, because the last owner may be a thread with the job user's rights.
         let ((_in_use, dropped), unused) = (oneshot::channel(), path.clone());
-        let removal = tokio::spawn(async move {
+        let removal = drigs_client::spawn(async move {
             let _ = dropped.await;
             let _ = spawn_blocking(move || crate::system::tree::remove(&unused)).await;
         });

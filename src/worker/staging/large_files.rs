@@ -13,10 +13,10 @@ use std::{
 
 use rustix::io::Errno;
 use tempfile::TempPath;
-use tokio::task::spawn_blocking;
 
 use super::{cache::Cache, user::io_error};
 use drigs_client::blob::{self, Entry, Extractor, Sink, StoredFile, Tree, copy_contents};
+use drigs_client::spawn_blocking;
 
 /// A smaller file is faster to write than to share.
 const MIN_SIZE: u64 = 1 << 20;

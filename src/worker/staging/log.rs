@@ -12,10 +12,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
 use super::{client::Client, user::io_error};
@@ -27,10 +24,13 @@ use crate::{
         token_bucket::TokenBucket,
     },
 };
-use drigs_client::api::{ApiError, ErrorKind, blob::is_full};
 use drigs_client::blob::{
     self, Summary,
     log::{self, Header, Record},
+};
+use drigs_client::{
+    api::{ApiError, ErrorKind, blob::is_full},
+    spawn_blocking,
 };
 use drigs_core::model::{BlobKind, Millis};
 

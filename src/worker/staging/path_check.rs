@@ -8,7 +8,6 @@ use std::{
 
 use tokio::{
     sync::{Semaphore, mpsc},
-    task::spawn_blocking,
     time::timeout,
 };
 
@@ -23,7 +22,10 @@ use crate::{
         private_account::has_regular_account,
     },
 };
-use drigs_client::rpc::session::{PathQuery, PathReport, WorkerMessage};
+use drigs_client::{
+    rpc::session::{PathQuery, PathReport, WorkerMessage},
+    spawn_blocking,
+};
 use drigs_core::model::{HostPaths, MissingPaths, UserName};
 
 /// Limits the threads that a hung file system can block.
@@ -36,7 +38,7 @@ pub fn answer(config: &Config, query: PathQuery, leader: mpsc::Sender<WorkerMess
     let accounts = Accounts::new(config.name.clone(), config.run_as.clone());
     let data = DataDir::at(&config.data_dir);
     let uses_names = config.run_as == RunAs::SameName || config.run_as.is_per_user();
-    tokio::spawn(timeout(TIMEOUT, async move {
+    drigs_client::spawn(timeout(TIMEOUT, async move {
         if query.paths == HostPaths::default() {
             let find =
                 move || uses_names && has_regular_account(query.user.as_str()).unwrap_or(false);

@@ -12,7 +12,7 @@ use std::{
 
 use tokio::{
     sync::{Mutex, mpsc, oneshot, watch},
-    task::{AbortHandle, JoinSet, spawn_blocking},
+    task::{AbortHandle, JoinSet},
 };
 use tracing::info;
 
@@ -33,6 +33,7 @@ use crate::{
     config::Config,
     system::{account::Account, clock::wall_clock},
 };
+use drigs_client::spawn_blocking;
 use drigs_core::model::{Assignment, AttemptId, Bytes, EndReason, Ending, JobId};
 
 /// How long the download of a job's input data is retried while the cluster's file store is failing. Giving up early is cheap,

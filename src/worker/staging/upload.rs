@@ -2,10 +2,7 @@
 
 use std::{fs, sync::Arc};
 
-use tokio::{
-    sync::{mpsc, oneshot},
-    task::spawn_blocking,
-};
+use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
 use super::{
@@ -21,7 +18,10 @@ use crate::attempt_dir::{AttemptDir, DataDir, KEEP, create_private};
 use crate::driver::env::JOB_USER;
 use crate::system::space::Space;
 use drigs_client::api::blob::is_incomplete;
-use drigs_client::blob::{self, Progress, Sink, Walked};
+use drigs_client::{
+    blob::{self, Progress, Sink, Walked},
+    spawn_blocking,
+};
 use drigs_core::model::{AttemptId, BlobKind, EndReason, Ending};
 
 /// Name of an empty marker file in the attempt's directory, which is created once all artifacts are uploaded.

@@ -71,7 +71,7 @@ impl Listener {
             stop: stop.clone(),
         });
         let (cluster_id, updates) = watch::channel(None);
-        tokio::spawn(server.follow_members(updates));
+        drigs_client::spawn(server.follow_members(updates));
         let listener = Listener { dialer, cluster_id, _stop: stop.drop_guard() };
         listener.update(identity);
         listener
@@ -96,7 +96,7 @@ impl Server {
             for address in addresses {
                 tasks.entry((cluster.clone(), address.clone())).or_insert_with(|| {
                     let listening = self.clone().listen(address, cluster.clone(), updates.clone());
-                    AbortOnDropHandle::new(tokio::spawn(listening))
+                    AbortOnDropHandle::new(drigs_client::spawn(listening))
                 });
             }
         }
@@ -116,7 +116,7 @@ impl Server {
                     backoff = MIN_BACKOFF;
                     while let Ok(Some(offer)) = offers.try_next().await {
                         let serving = self.clone().serve(address.clone(), offer);
-                        tokio::spawn(self.stop.clone().run_until_cancelled_owned(serving));
+                        drigs_client::spawn(self.stop.clone().run_until_cancelled_owned(serving));
                     }
                 }
                 Err(error) => {

@@ -44,7 +44,7 @@ impl Target {
             })?),
             false => None,
         };
-        let opening = tokio::task::spawn_blocking(move || {
+        let opening = drigs_client::spawn_blocking(move || {
             Target::open_blocking(&dir, request, owner.as_deref())
         });
         opening.await.map_err(|error| ApiError::new(ErrorKind::Internal, error.to_string()))?

@@ -20,7 +20,7 @@ use rustix::{
 use tokio::{
     net::UnixDatagram,
     sync::mpsc,
-    task::{JoinHandle, spawn_blocking},
+    task::JoinHandle,
     time::{Instant, sleep},
 };
 
@@ -39,6 +39,7 @@ use crate::{
         process::Stat,
     },
 };
+use drigs_client::spawn_blocking;
 use drigs_core::model::AttemptId;
 
 /// Capacity of the queue of requests to the background task that watches attempts. Requests pile up only while that task waits for
@@ -105,7 +106,7 @@ impl Supervisor {
         let (commands, command_rx) = mpsc::channel(COMMAND_CAPACITY);
         let live = found.iter().filter(|found| found.is_live()).map(|found| found.attempt);
         let watcher = Watcher::new(dir.clone(), boot_id.clone(), launcher, events, live.collect());
-        let watcher = tokio::spawn(watcher.run(command_rx, socket));
+        let watcher = drigs_client::spawn(watcher.run(command_rx, socket));
         let supervisor = Supervisor { dir, boot_id, commands, watcher, _lock: lock };
         Ok((supervisor, Events(event_rx), found))
     }

@@ -2,7 +2,7 @@
 //! notification is lost.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque, btree_map::Entry},
+    collections::{BTreeMap, VecDeque, btree_map::Entry},
     io,
     sync::Arc,
     time::{Duration, Instant},
@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use tokio::{
     net::UnixDatagram,
     sync::mpsc,
-    task::{JoinSet, spawn_blocking},
+    task::JoinSet,
     time::{MissedTickBehavior, interval},
 };
 use tracing::{error, info, warn};
@@ -25,7 +25,8 @@ use crate::{
     shim::control::{self, ToAgent},
     system::{clock::wall_clock, process::Process},
 };
-use drigs_core::model::AttemptId;
+use drigs_client::spawn_blocking;
+use drigs_core::model::{AttemptId, Collect as _};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of requests to start an attempt that the launcher has not answered yet. With more, the socket buffers could fill
@@ -146,7 +147,7 @@ impl Watcher {
             waiting_since: Instant::now(),
             launcher_failures: 0,
             pending: VecDeque::new(),
-            attempts: live.into_iter().map(found).collect(),
+            attempts: live.into_iter().map(found).into_map(),
             events,
             cleanups: JoinSet::new(),
         }
@@ -305,7 +306,7 @@ impl Watcher {
     }
 
     async fn on_hints(&mut self, hints: Vec<(AttemptId, Option<ToAgent>)>) {
-        let attempts: BTreeSet<AttemptId> = hints.iter().map(|(attempt, _)| *attempt).collect();
+        let attempts = hints.iter().map(|(attempt, _)| *attempt).into_set();
         for (attempt, message) in hints {
             match (message, self.attempts.get_mut(&attempt)) {
                 (Some(ToAgent::Ended(exit)), _) => self.finish(attempt, *exit),

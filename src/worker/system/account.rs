@@ -15,9 +15,10 @@ use rustix::{
     thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid},
 };
 use serde::{Deserialize, Serialize};
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
 
 use super::private_account::{self, CONTROLLER};
+use drigs_client::spawn_blocking;
 use drigs_core::model::{UserName, WorkerName};
 
 /// Which Unix account jobs run as, according to the worker's `--run-as` flag.

@@ -1,16 +1,13 @@
 //! The clocks that all of a worker's processes share: time since boot, and wall-clock time.
 
-use std::{
-    fs, io,
-    ops::Add,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::{fs, io, ops::Add};
 
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
 use crate::system::sys;
-use drigs_core::model::{Millis, Timestamp};
+pub use drigs_client::wall_clock;
+use drigs_core::model::Millis;
 
 /// The times of files come from a clock that lags by up to one tick of the kernel.
 pub const CLOCK_TICK: std::time::Duration = std::time::Duration::from_millis(10);
@@ -49,10 +46,4 @@ impl Add<Millis> for BootTime {
 /// Returns the kernel's boot id. Pids and boot times are comparable only under the same boot id.
 pub fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
-}
-
-/// Returns the wall-clock time, for display and for timestamps sent to other machines.
-pub fn wall_clock() -> Timestamp {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Timestamp(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }

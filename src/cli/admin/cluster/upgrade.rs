@@ -14,7 +14,7 @@ use drigs_client::api::{
 };
 use drigs_client::package::{self, Program};
 use drigs_client::rpc::machines::MachineClient;
-use drigs_core::model::{ProblemKind, counted};
+use drigs_core::model::{ProblemKind, Sort as _, counted};
 
 #[derive(Args, Clone, Debug)]
 pub struct UpgradeArgs {
@@ -58,7 +58,7 @@ pub async fn run(args: UpgradeArgs, session: &mut Session<'_>) -> Result<(), Fai
     }
     if !pending.is_empty() {
         // A controller that is down goes first, because the others cannot restart without it.
-        pending.sort_by_key(|it| (it.controller_ready, it.report.controller == cluster.leader));
+        pending.order_by_key(|it| (it.controller_ready, it.report.controller == cluster.leader));
         client.on_any(|at| upload(&client, at, &program)).await?;
     }
     // A program that crashes as a controller would pass its probation on the other machines.

@@ -1,7 +1,7 @@
 //! Chooses where each finished task is copied from: its stored artifacts, or else the directory that its worker keeps.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     path::PathBuf,
     sync::{
         Arc,
@@ -16,7 +16,7 @@ use crate::context::pages;
 use crate::{Failure, Session};
 use drigs_client::api::{Api, ErrorKind, MAX_PAGE_SIZE, TargetRef, TaskFilter};
 use drigs_client::blob::{self, Error, Source, StoredFiles, Walked};
-use drigs_core::model::{AttemptId, TaskId, TaskState};
+use drigs_core::model::{AttemptId, Collect as _, TaskId, TaskState};
 
 /// The latest attempts of a job's finished tasks.
 #[derive(Default)]
@@ -72,7 +72,7 @@ impl Finished<'_> {
     /// Returns the sources of all tasks, in order.
     pub fn sources(&self) -> BoxStream<'_, blob::Result<Source>> {
         let stored = self.stored.iter().flat_map(StoredFiles::tasks);
-        let tasks = BTreeSet::from_iter(stored.chain(self.attempts.latest.keys().copied()));
+        let tasks = stored.chain(self.attempts.latest.keys().copied()).into_set();
         stream::iter(tasks).then(move |task| self.task_sources(task)).flatten().boxed()
     }
 

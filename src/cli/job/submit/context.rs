@@ -3,6 +3,7 @@
 use std::{env, fs, os::unix::fs::PermissionsExt as _};
 
 use drigs_client::spec::Draft;
+use drigs_core::model::Collect as _;
 use drigs_core::model::submit_context::{self, STDIN_SCRIPT};
 
 /// Copies the submitter's umask, and the environment variables that `--export` selects, into the job. Skips variables that are
@@ -10,7 +11,7 @@ use drigs_core::model::submit_context::{self, STDIN_SCRIPT};
 pub fn capture(mut draft: Draft) -> Draft {
     let shell = env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-        .collect();
+        .into_map();
     submit_context::capture(&mut draft.env, &shell, draft.export.unwrap_or_default());
     if let Some(umask) = umask() {
         draft.env.entry(submit_context::UMASK.to_owned()).or_insert(umask);

@@ -9,7 +9,6 @@ mod send;
 
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -25,7 +24,10 @@ use drigs_client::spec::{
     files::{LeftOut, Reason, Selection},
 };
 use drigs_core::level::REMOTE_LEVEL;
-use drigs_core::model::{BlobHash, Bytes, Capabilities, Files, JobSpec, Project, Remote, TreeRef};
+use drigs_core::model::{
+    BlobHash, Bytes, Capabilities, Collect as _, Files, JobSpec, Project, Remote, Sort as _,
+    TreeRef,
+};
 
 /// A dummy reference to uploaded files, so that a job spec can be validated before its files are uploaded.
 const PLACEHOLDER: TreeRef = TreeRef { root: BlobHash([0; 32]), size: Bytes(0) };
@@ -82,7 +84,7 @@ impl Upload {
     /// Adds warnings about the files that the job's command names but will not get, and about originals that it may import.
     /// Leaves out a laptop's virtual environments, whose programs do not run on a worker.
     pub fn checked_against(mut self, spec: &JobSpec, platform: Platform) -> Upload {
-        let words: BTreeSet<&str> = spec.command.iter().flat_map(|it| possible_paths(it)).collect();
+        let words = spec.command.iter().flat_map(|it| possible_paths(it)).into_set();
         let missing = words.into_iter().filter_map(|word| self.left_out_warning(word, spec));
         let missing: Vec<String> = missing.take(MAX_WARNINGS).collect();
         self.warnings.extend(missing);
@@ -103,7 +105,7 @@ impl Upload {
             let path = file.path.parent().filter(|_| !is_requested)?.to_owned();
             Some((venv.to_owned(), LeftOut { path, reason: Reason::VirtualEnvironment }))
         });
-        let venvs: BTreeMap<PathBuf, LeftOut> = venvs.collect();
+        let venvs = venvs.into_map();
         if venvs.is_empty() {
             return None;
         }
@@ -156,7 +158,7 @@ impl Upload {
             !it.path.ancestors().take(name.components().count()).any(is_generated)
         };
         let mut all = Vec::from_iter(&self.selection.left_out);
-        all.sort_by_key(|(name, _)| name.components().count());
+        all.order_by_key(|(name, _)| name.components().count());
         let names = all.into_iter().filter(is_data).filter_map(|(name, _)| name.to_str());
         let names = names.filter(|it| {
             it.len() <= Project::MAX_NAME && *it == it.trim() && !it.contains(char::is_control)
@@ -359,7 +361,7 @@ impl Upload {
 
     fn too_large(&self, limit: &str) -> Failure {
         let mut files: Vec<_> = self.selection.files.iter().collect();
-        files.sort_by_key(|(_, file)| Reverse(file.size));
+        files.order_by_key(|(_, file)| Reverse(file.size));
         let largest =
             files.iter().take(5).map(|(name, it)| format!("{} ({})", name.display(), it.size));
         let message = format!(

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 
 use drigs_client::api::{GpuView, JobView, StatusView, WorkerView};
-use drigs_core::model::{JobId, TaskState};
+use drigs_core::model::{JobId, Sort as _, TaskState};
 
 #[derive(Debug, Default)]
 pub struct App {
@@ -119,10 +119,10 @@ impl App {
         let mut jobs: Vec<&JobView> = jobs.filter(|job| matches_filter(job, &filter)).collect();
         match self.order {
             Order::Newest => {}
-            Order::State => jobs.sort_by_key(|job| state_order(job.status)),
-            Order::User => jobs.sort_by(|one, other| one.user.cmp(&other.user)),
-            Order::Gpus => jobs.sort_by_key(|job| Reverse(job.gpus)),
-            Order::Time => jobs.sort_by_key(|job| (job.started_at.is_none(), job.started_at)),
+            Order::State => jobs.order_by_key(|job| state_order(job.status)),
+            Order::User => jobs.order_by(|one, other| one.user.cmp(&other.user)),
+            Order::Gpus => jobs.order_by_key(|job| Reverse(job.gpus)),
+            Order::Time => jobs.order_by_key(|job| (job.started_at.is_none(), job.started_at)),
         }
         jobs
     }

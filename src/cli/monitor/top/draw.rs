@@ -16,7 +16,7 @@ use crate::{
     screen::Screen,
 };
 use drigs_client::api::{GpuView, JobView, WorkerView};
-use drigs_core::model::{JobId, TaskState, UserName, counted};
+use drigs_core::model::{Collect as _, JobId, TaskState, UserName, counted};
 
 /// Width of a usage bar, in characters.
 const BAR_WIDTH: usize = 10;
@@ -94,7 +94,7 @@ fn bar(part: u64, whole: u64) -> String {
 
 /// Returns one row per GPU, with the worker's name on its first row. A worker without GPUs gets one row.
 fn worker_rows(snapshot: &Snapshot) -> Vec<Row<'static>> {
-    let owners = snapshot.jobs.iter().map(|job| (job.job_id, job.user.clone())).collect();
+    let owners = snapshot.jobs.iter().map(|job| (job.job_id, job.user.clone())).into_map();
     let mut rows = Vec::new();
     for worker in &snapshot.workers {
         // Show why a worker is not ready on its first row only.

@@ -9,7 +9,7 @@ use crate::slurm::{
     nodes::{self, Node},
 };
 use drigs_client::api::{Api as _, ApiError, Consistency, GpuView, QueueView, WorkerView};
-use drigs_core::model::{Bytes, IndexSet, QueueName, tmp_disk};
+use drigs_core::model::{Bytes, IndexSet, QueueName, Sort as _, tmp_disk};
 
 pub struct Cluster {
     /// The default partition, followed by the others in the order of their names.
@@ -46,7 +46,7 @@ impl Cluster {
             api.workers(consistency),
             api.gpus(consistency)
         )?;
-        queues.sort_by_key(|queue| !is_default(queue));
+        queues.order_by_key(|queue| !is_default(queue));
         let mut types = BTreeMap::<String, BTreeMap<String, (u32, Vec<String>)>>::new();
         for GpuView { worker, model_name, held_by, device_id, .. } in gpus {
             let (all, used) =
@@ -61,7 +61,7 @@ impl Cluster {
             let gpus = types.remove(&worker.name).unwrap_or_default();
             nodes.push(Rc::new(NodeInfo { name, node, worker, gpus }));
         }
-        nodes.sort_by_cached_key(|node| hostlist::sort_key(&node.name));
+        nodes.order_by_key(|node| hostlist::sort_key(&node.name));
         Ok(Cluster { partitions: queues.into_iter().map(Rc::new).collect(), nodes })
     }
 }

@@ -4,6 +4,7 @@ use std::{cmp::Reverse, iter};
 
 use crate::Failure;
 use drigs_client::telemetry::sanitize::sanitize;
+use drigs_core::model::Sort as _;
 
 /// A column that a report such as `squeue` can show: its names, its header, and how to get its value from a row of type `R`.
 pub struct Field<R> {
@@ -271,7 +272,7 @@ impl<R> Order<R> {
     /// Sorts the rows. Equal rows keep their order.
     pub fn sort(&self, mut rows: Vec<R>) -> Vec<R> {
         // `Ok` and `Err` only give ascending and descending keys one type.
-        rows.sort_by_cached_key(|row| {
+        rows.order_by_key(|row| {
             let key = |(field, is_descending): &(&Field<R>, bool)| match is_descending {
                 true => Err(Reverse(field.sort_key(row))),
                 false => Ok(field.sort_key(row)),

@@ -8,7 +8,7 @@ use super::state::JobState;
 use super::units::{cpu_time, long_duration, short_duration, time};
 use crate::slurm::{context::CLUSTER_NAME, hostlist};
 use drigs_core::model::{
-    Bytes, Condition, JobSpec, Millis, Timestamp, WorkerName, path_pattern::PathValues,
+    Bytes, Condition, JobSpec, Millis, Sort as _, Timestamp, WorkerName, path_pattern::PathValues,
     submit_context,
 };
 
@@ -204,7 +204,7 @@ pub fn min_tmp_disk(row: &Row) -> Bytes {
 
 pub fn names<'a>(workers: impl IntoIterator<Item = &'a WorkerName>) -> String {
     let mut names: Vec<&str> = workers.into_iter().map(WorkerName::as_str).collect();
-    names.sort_by_cached_key(|name| hostlist::sort_key(name));
+    names.order_by_key(|name| hostlist::sort_key(name));
     hostlist::compress(names)
 }
 

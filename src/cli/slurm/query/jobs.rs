@@ -20,8 +20,8 @@ use crate::slurm::{
 use drigs_client::api::records::{JobRecord, RecordFilter, TaskRecord, TaskStart};
 use drigs_client::api::{Api as _, ApiError, Consistency, MAX_PAGE_SIZE};
 use drigs_core::model::{
-    Bytes, IndexSet, JobId, JobSpec, MetricsSummary, MilliCpus, Millis, Timestamp, WaitReason,
-    WorkerId,
+    Bytes, Collect as _, IndexSet, JobId, JobSpec, MetricsSummary, MilliCpus, Millis, Timestamp,
+    WaitReason, WorkerId,
 };
 
 /// How long after a job finishes `squeue` can still list it. Slurm calls this setting `MinJobAge`.
@@ -245,7 +245,7 @@ impl Shared {
         unit: Unit,
     ) -> Result<Shared, ApiError> {
         let tasks = jobs.iter().flat_map(|job| &job.tasks);
-        let used: std::collections::BTreeSet<_> = tasks.flat_map(|task| &task.workers).collect();
+        let used = tasks.flat_map(|task| &task.workers).into_set();
         let mut nodes = Vec::new();
         if !used.is_empty() {
             let workers = context.client.workers(Consistency::Linearizable).await?;
@@ -257,7 +257,7 @@ impl Shared {
     /// Returns a worker's name in node lists. A worker that has been removed is shown by its id.
     pub fn host_name(&self, worker: WorkerId) -> String {
         let names = self.host_names.get_or_init(|| {
-            self.nodes.iter().map(|node| node.worker).zip(nodes::host_names(&self.nodes)).collect()
+            self.nodes.iter().map(|node| node.worker).zip(nodes::host_names(&self.nodes)).into_map()
         });
         names.get(&worker).cloned().unwrap_or_else(|| worker.to_string())
     }

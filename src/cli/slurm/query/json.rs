@@ -11,7 +11,7 @@ use super::jobs::{Resources, Row, whole_cpus};
 use super::node_fields::{NodeGroup, complete_state, free_memory};
 use super::state::JobState;
 use crate::slurm::context::{CLUSTER_NAME, VERSION};
-use drigs_core::model::{Millis, Timestamp};
+use drigs_core::model::{Collect as _, Millis, Timestamp};
 
 /// Returns the output of `squeue`.
 pub fn queue(rows: &[Row]) -> String {
@@ -26,8 +26,8 @@ pub fn accounting(rows: &[Row]) -> String {
 /// Returns the output of `sinfo`. Slurm 22.05 lists `nodes`, and later versions list groups of nodes under `sinfo`. Tools read
 /// either without asking for the version, so the output has both.
 pub fn nodes(cluster: &Cluster, groups: &[NodeGroup]) -> String {
-    let listed: std::collections::BTreeSet<&str> =
-        groups.iter().flat_map(|group| &group.nodes).map(|it| it.worker.name.as_str()).collect();
+    let listed =
+        groups.iter().flat_map(|group| &group.nodes).map(|it| it.worker.name.as_str()).into_set();
     let nodes = cluster.nodes.iter().filter(|it| listed.contains(it.worker.name.as_str()));
     let nodes = Value::from_iter(nodes.map(|it| node(it, cluster)));
     document(

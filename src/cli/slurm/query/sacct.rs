@@ -15,7 +15,7 @@ use crate::Failure;
 use crate::slurm::context::{Context, now, print, variable};
 use drigs_client::api::metrics::{MAX_ATTEMPTS, MetricsFilter};
 use drigs_client::api::{Api as _, ApiError, Consistency};
-use drigs_core::model::{AttemptId, TaskId, Timestamp, UsageTotal};
+use drigs_core::model::{AttemptId, Collect as _, TaskId, Timestamp, UsageTotal};
 
 const DEFAULT_FORMAT: &str = "JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode";
 const BRIEF_FORMAT: &str = "JobID,State,ExitCode";
@@ -232,7 +232,7 @@ async fn add_usage(context: &Context, rows: &mut [Row]) -> Result<(), ApiError> 
     let jobs = started.chunk_by(|a, b| a.task.job == b.task.job);
     let fetches = stream::iter(jobs).map(|attempts| usage_of_job(context, attempts));
     let totals: Vec<_> = fetches.buffer_unordered(CONCURRENT_CALLS).try_collect().await?;
-    let totals: BTreeMap<AttemptId, UsageTotal> = totals.into_iter().flatten().collect();
+    let totals = totals.into_iter().flatten().into_map();
     for row in rows {
         row.usage = totals.get(&attempt(row)).map(|total| total.summary).unwrap_or_default();
     }

@@ -13,7 +13,7 @@ use crate::{Failure, code};
 use drigs_client::api::{Api as _, ApiError, ErrorKind, JobAction, TargetRef};
 use drigs_client::spec;
 use drigs_client::telemetry::{print_stderr, sanitize::sanitize};
-use drigs_core::model::{AttemptId, TaskId, TaskState};
+use drigs_core::model::{AttemptId, Collect as _, TaskId, TaskState};
 
 const CONCURRENT_CALLS: usize = 32;
 
@@ -223,7 +223,7 @@ async fn cancel(
     failed: &mut Vec<String>,
 ) -> Result<(), Failure> {
     let whole_ids = query.ids.iter().filter(|id| id.indices.is_none()).map(|id| id.number);
-    let whole_ids: std::collections::BTreeSet<_> = whole_ids.collect();
+    let whole_ids = whole_ids.into_set();
     // Waiting tasks go first. They would otherwise start on the resources that the running tasks free.
     let mut requests = [Vec::new(), Vec::new()];
     for rows in rows.chunk_by(|a, b| a.job.job_id == b.job.job_id) {

@@ -18,7 +18,9 @@ use drigs_client::api::{
 use drigs_client::spec::{self, SubmitContext, Syntax, UpdateDraft};
 use drigs_core::level::JOB_RENAMING;
 use drigs_core::model::submit_context::{REDACTED, SCRIPT, script::ScriptCommand};
-use drigs_core::model::{IndexSet, JobId, JobSpec, JobUpdate, Millis, TaskId, Timestamp};
+use drigs_core::model::{
+    IndexSet, JobId, JobSpec, JobUpdate, Millis, Sort as _, TaskId, Timestamp,
+};
 
 const COMMANDS: &str = "\
 Commands:
@@ -191,7 +193,7 @@ fn compress(list: &str, sorted: bool) -> Result<String, Failure> {
         false => expand(list)?,
     };
     if sorted {
-        names.sort_by_cached_key(|name| hostlist::sort_key(name));
+        names.order_by_key(|name| hostlist::sort_key(name));
     }
     Ok(hostlist::compress(names) + "\n")
 }
@@ -254,7 +256,7 @@ async fn ping() -> Result<(), Failure> {
         }
         Err(error) => return Err(error.into()),
     };
-    cluster.members.sort_by_key(|member| Some(member.id) != cluster.leader);
+    cluster.members.order_by_key(|member| Some(member.id) != cluster.leader);
     for (position, member) in cluster.members.iter().enumerate() {
         let role =
             if position == 0 { String::from("primary") } else { format!("backup{position}") };

@@ -16,6 +16,7 @@ use crate::Failure;
 use crate::slurm::context::{Context, now, variable};
 use crate::slurm::hostlist;
 use drigs_client::api::QueueView;
+use drigs_core::model::Sort as _;
 
 /// List partitions and nodes
 #[derive(Debug, Parser)]
@@ -183,7 +184,7 @@ impl SinfoArgs {
         }
         let by_state = format.fields().any(|field| field.header() == "STATE");
         let mut groups = Vec::from_iter(groups);
-        groups.sort_by_key(|((index, position, _), (group, members))| {
+        groups.order_by_key(|((index, position, _), (group, members))| {
             let state = group.nodes.first().filter(|_| by_state).map(|node| node.state());
             (*index, *position, std::cmp::Reverse(state), members.first().copied())
         });

@@ -10,7 +10,7 @@ use crate::slurm::{container, variables::is_descriptive};
 use crate::{Failure, attach::step::Step};
 use drigs_client::api::{Api as _, Consistency, TargetRef};
 use drigs_core::model::submit_context::Variables;
-use drigs_core::model::{AllocatedNode, AttemptId, TaskId, TaskState};
+use drigs_core::model::{AllocatedNode, AttemptId, Collect as _, TaskId, TaskState};
 
 /// Environment variables that a nested `srun` must not pass on, because they describe the enclosing step and the new step may not
 /// overwrite them.
@@ -161,5 +161,5 @@ fn own_environment() -> Variables {
     let as_text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
         name.into_string().ok().zip(value.into_string().ok())
     };
-    std::env::vars_os().filter_map(as_text).collect()
+    std::env::vars_os().filter_map(as_text).into_map()
 }

@@ -15,7 +15,7 @@ use crate::slurm::options::{Opt, Options};
 use crate::slurm::pattern::{Field, NO_ARRAY_INDEX};
 use crate::slurm::{hostlist, variables::repeated};
 use drigs_client::api::step::{Start, StepContainer, Task};
-use drigs_core::model::submit_context::Variables;
+use drigs_core::model::{Collect as _, submit_context::Variables};
 
 /// The `srun` options whose values are passed to the tasks as environment variables, each with the name of its variable.
 const OPTION_VARIABLES: [(Opt, &str); 4] = [
@@ -226,5 +226,5 @@ impl Launch<'_> {
 }
 
 fn owned(variables: Vec<(&str, String)>) -> Variables {
-    variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+    variables.into_iter().map(|(name, value)| (name.to_owned(), value)).into_map()
 }

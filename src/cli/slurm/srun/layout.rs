@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use drigs_client::api::step::{MAX_TASKS_PER_NODE, Share};
+use drigs_core::model::Sort as _;
 
 /// What a step asks for. Nodes are given by their position in the job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -75,7 +76,7 @@ impl Request {
         let mut others: Vec<Candidate> = self.optional.iter().filter_map(candidate).collect();
         // Nodes that can take an even share of the step keep their order.
         let even_gpus = if let Gpus::Total(total) = self.gpus { total.div_ceil(count) } else { 0 };
-        others.sort_by_key(|it| {
+        others.order_by_key(|it| {
             Reverse((
                 even_gpus.min(it.free.gpus.len() as u32),
                 it.max_tasks.min(tasks.div_ceil(count)),
@@ -83,7 +84,7 @@ impl Request {
         });
         chosen.extend(others);
         chosen.truncate(count as usize);
-        chosen.sort_by_key(|it| it.free.node);
+        chosen.order_by_key(|it| it.free.node);
         if chosen.len() < count as usize || tasks < count {
             return None;
         }
@@ -143,7 +144,7 @@ impl Request {
             .flat_map(|(node, count)| (0..*count).map(move |local| (node, local)));
         let mut places: Vec<(usize, u32)> = places.collect();
         if self.is_cyclic {
-            places.sort_by_key(|(_, local)| *local);
+            places.order_by_key(|(_, local)| *local);
         }
         let mut ids = vec![Vec::new(); counts.len()];
         places.into_iter().zip(0..).for_each(|((node, _), id)| ids[node].push(id));

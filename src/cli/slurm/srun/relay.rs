@@ -24,7 +24,7 @@ use crate::{Failure, code};
 use drigs_client::api::exec::Terminal;
 use drigs_client::api::step::{Event, INPUT_WINDOW, Instruction, Start};
 use drigs_client::telemetry::sanitize::sanitize;
-use drigs_core::model::text::whole_number;
+use drigs_core::model::{Collect as _, text::whole_number};
 
 /// Maximum number of items that are queued for the thread that prints.
 const BACKLOG: usize = 16;
@@ -179,7 +179,7 @@ impl<'a> Relay<'a> {
     fn start(step: &'a mut Step, starts: Vec<NodeStart>, rules: Rules) -> Relay<'a> {
         let mut nodes = BTreeMap::new();
         for NodeStart { node, name, start } in starts {
-            let running = start.tasks.iter().map(|task| task.id).collect();
+            let running = start.tasks.iter().map(|task| task.id).into_set();
             let input_read = start.tasks.iter().any(|task| task.input).then_some(0);
             nodes.insert(node, NodeState { name, running, input_read });
             step.send(node, Instruction::Start(start), Bytes::new());

@@ -22,7 +22,7 @@ use crate::Failure;
 use crate::slurm::context::{variable, warn};
 use crate::slurm::{limits::Limits, wrapper};
 use drigs_client::api::step::{LOCAL_SOCKET, PRIVATE_PREFIX};
-use drigs_core::model::submit_context::Variables;
+use drigs_core::model::{Collect as _, submit_context::Variables};
 
 /// The subcommand of `drigs slurm` that runs a task.
 pub const COMMAND: &str = "task";
@@ -77,7 +77,7 @@ pub fn is_node_specific(name: &str) -> bool {
 pub fn wrap_variables(variables: Variables) -> Variables {
     let wrap =
         |(index, (name, value))| (format!("{PRIVATE_PREFIX}{index}"), format!("{name}={value}"));
-    variables.into_iter().enumerate().map(wrap).collect()
+    variables.into_iter().enumerate().map(wrap).into_map()
 }
 
 /// Runs `command` as a task. Returns only on failure; as in Slurm, the exit code is then the `errno` of the failed `exec`.
@@ -170,8 +170,8 @@ fn environment(settings: &Settings) -> BTreeMap<OsString, OsString> {
         true => name == LOCAL_SOCKET,
         false => !settings.replaces_env || is_node_specific(name) || BASIC.contains(&name),
     };
-    let mut env: BTreeMap<_, _> =
-        std::env::vars_os().filter(|(name, _)| is_kept(&name.to_string_lossy())).collect();
+    let mut env =
+        std::env::vars_os().filter(|(name, _)| is_kept(&name.to_string_lossy())).into_map();
     let is_wrapped = |name: &OsString| {
         let index = name.to_str().and_then(|name| name.strip_prefix(PRIVATE_PREFIX));
         index.is_some_and(|index| index.parse::<usize>().is_ok())

@@ -94,7 +94,7 @@ impl Balancer {
             }
             *probed_at = Some(Instant::now());
             let this = self.clone();
-            tokio::spawn(async move {
+            crate::spawn(async move {
                 let location = this.probe(&address, Scope::Attempt { worker, attempt }).await;
                 this.controllers
                     .lock()

@@ -5,10 +5,7 @@
 //! must stop, and whether it is still queued on the worker. The encoder and decoder keep their state for one gRPC stream, so a new
 //! stream starts with full assignments again.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use prost::Message as _;
 
@@ -22,8 +19,8 @@ use crate::rpc::{
     transport::MESSAGE_LIMIT,
 };
 use drigs_core::model::{
-    Assignment, AssignmentStamp, Assignments, AttemptId, JobId, JobSpec, Master, Millis, Sweep,
-    UserName,
+    Assignment, AssignmentStamp, Assignments, AttemptId, Collect as _, JobId, JobSpec, Master,
+    Millis, Sweep, UserName,
 };
 
 /// Maximum size of an encoded spec in bytes, which leaves room for the rest of its message.
@@ -135,7 +132,7 @@ impl Encoder {
 
     /// Evicts the cached job specs that the latest assignments do not use. The worker's decoder evicts the same specs.
     fn forget_unused_specs(&mut self) {
-        let used: BTreeSet<u64> = self.sent.values().map(|sent| sent.spec).collect();
+        let used = self.sent.values().map(|sent| sent.spec).into_set();
         self.specs.retain(|_, (number, _)| used.contains(number));
     }
 }
@@ -232,7 +229,7 @@ impl Decoder {
             orders.push(cached.order.clone());
             self.received.insert(cached.order.attempt, cached);
         }
-        let used: BTreeSet<u64> = self.received.values().map(|cached| cached.spec).collect();
+        let used = self.received.values().map(|cached| cached.spec).into_set();
         self.specs.retain(|number, _| used.contains(number));
         let stamp = AssignmentStamp { term: wire.term, index: wire.index };
         // A lease of zero would stop every job at once.

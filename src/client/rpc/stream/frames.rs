@@ -65,7 +65,7 @@ impl Call {
     /// data, and closes the connection when the stream ends.
     pub(super) fn spawn(self, connection: DropGuard) -> Duplex {
         let (local, carried) = Duplex::pair();
-        tokio::spawn(async move {
+        crate::spawn(async move {
             let _ = self.carry(carried).await;
             drop(connection);
         });

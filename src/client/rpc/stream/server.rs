@@ -153,7 +153,7 @@ fn serve(
     let (outbound, messages) = frames::queue(Kind::Opened(true));
     let call = Call { inbound, outbound, peer: peer.to_owned() };
     connection.iter().for_each(Caller::allow_slow_link);
-    tokio::spawn(async move {
+    crate::spawn(async move {
         if call.carry(stream).await.is_err() {
             connection.iter().for_each(Caller::disconnect);
         }

@@ -1,10 +1,10 @@
 //! API calls that list and delete the records of stored job data.
 
-use std::{collections::BTreeSet, ops::Bound};
+use std::ops::Bound;
 
 use crate::calls::replica::Replica;
 use drigs_client::api::{ApiError, BlobFilter, BlobPage, BlobView, MAX_PAGE_SIZE, StorageUsage};
-use drigs_core::model::{BlobChange, BlobKey, BlobKind, JobId, UserName};
+use drigs_core::model::{BlobChange, BlobKey, BlobKind, Collect as _, JobId, UserName};
 use drigs_core::state::{Command, Rejection, State};
 
 pub fn list(state: &State, filter: &BlobFilter) -> Result<BlobPage, ApiError> {
@@ -43,7 +43,7 @@ pub async fn delete(replica: &Replica, job: JobId, kind: Option<BlobKind>) -> Re
 pub fn usage(state: &State) -> Vec<StorageUsage> {
     let settings = state.settings();
     let owners = state.storage_totals().map(|(user, _)| user);
-    let users: BTreeSet<&UserName> = owners.chain(settings.user_storage_quotas.keys()).collect();
+    let users = owners.chain(settings.user_storage_quotas.keys()).into_set();
     let usage = |user: &UserName| StorageUsage {
         user: user.clone(),
         used: state.stored_by(user),

@@ -20,7 +20,7 @@ use drigs_client::api::{
     ApiError, JobDetail, JobFilter, JobPage, JobView, MAX_LONG_POLL, MAX_PAGE_SIZE, Position,
     TargetRef, TaskFilter, TaskPage, WaitAnswer,
 };
-use drigs_core::model::{Explanation, Job, JobId, TaskId, TaskState};
+use drigs_core::model::{Explanation, Job, JobId, Sort as _, TaskId, TaskState};
 use drigs_core::scheduler::{self, Planner, StartEstimates};
 use drigs_core::state::{Rejection, State};
 
@@ -106,7 +106,7 @@ impl JobQueries {
             let summary =
                 |(id, job): &(JobId, Job)| (views::finished_job(*id, job), retried_task(*id, job));
             jobs.extend(stored.iter().map(summary));
-            jobs.sort_by_key(|(job, _)| std::cmp::Reverse(job.job_id));
+            jobs.order_by_key(|(job, _)| std::cmp::Reverse(job.job_id));
             jobs.dedup_by_key(|(job, _)| job.job_id);
         }
         let more = jobs.len() > limit;

@@ -13,7 +13,7 @@ use drigs_client::api::{
     records::{JobRecord, RecordFilter, RecordPage, TaskRecord, TaskStart},
 };
 use drigs_core::model::{
-    Bytes, EndReason, IndexSet, Job, JobId, JobSpec, MilliCpus, Task, TaskId, TaskState,
+    Bytes, EndReason, IndexSet, Job, JobId, JobSpec, MilliCpus, Sort as _, Task, TaskId, TaskState,
     TaskStatus, Timestamp,
     submit_context::{self, SCRIPT, STDIN_SCRIPT, SUBMIT_DIR},
 };
@@ -44,7 +44,7 @@ pub(super) async fn list(jobs: &JobQueries, filter: RecordFilter) -> Result<Reco
         let archived = archived(store, &filter, unknown_ids).await.map_err(store_error)?;
         entries.extend(archived.iter().map(|(id, job)| Entry::new(*id, job, &filter)));
         // Of a job that was archived meanwhile, this keeps the entry from memory.
-        entries.sort_by_key(|entry| Reverse(entry.record.job_id));
+        entries.order_by_key(|entry| Reverse(entry.record.job_id));
         entries.dedup_by_key(|entry| entry.record.job_id);
     }
     let mut next = None;
@@ -220,7 +220,7 @@ impl Entry {
             !task.indices.is_empty()
                 && task.ended_at.is_none_or(|at| Some(at) >= filter.finished_since)
         });
-        record.tasks.sort_by_key(|task| task.indices.first());
+        record.tasks.order_by_key(|task| task.indices.first());
         record
     }
 }

@@ -1,10 +1,10 @@
 //! Lists the tasks of a job. Unfinished tasks are in memory; the details of finished tasks are in the store.
 
-use std::collections::BTreeMap;
-
 use crate::calls::views;
 use drigs_client::api::{MAX_PAGE_SIZE, TaskFilter, TaskPage, TaskView};
-use drigs_core::model::{Job, JobSpec, Results, Task, TaskId, TaskState, Timestamp};
+use drigs_core::model::{
+    Collect as _, Job, JobSpec, Results, Sort as _, Task, TaskId, TaskState, Timestamp,
+};
 use drigs_core::state::State;
 
 /// Size of the parameters and results at which a page ends, so that it fits into a message.
@@ -38,7 +38,7 @@ pub(super) fn page(state: &State, job: &Job, filter: &TaskFilter, now: Timestamp
         let view = |index| views::waiting_task(TaskId { job: filter.job, index }, status);
         tasks.extend(selected.take(limit + 1).map(view));
     }
-    tasks.sort_by_key(|task| task.index);
+    tasks.order_by_key(|task| task.index);
     let next = (tasks.len() > limit).then(|| tasks[limit - 1].index);
     tasks.truncate(limit);
     TaskPage { tasks, next }
@@ -46,7 +46,7 @@ pub(super) fn page(state: &State, job: &Job, filter: &TaskFilter, now: Timestamp
 
 /// Fills in the details of a page's finished tasks from their database records.
 pub(super) fn add_details(state: &State, page: &mut TaskPage, stored: &[(TaskId, Task)]) {
-    let rows: BTreeMap<u32, _> = stored.iter().map(|row| (row.0.index, row)).collect();
+    let rows = stored.iter().map(|row| (row.0.index, row)).into_map();
     for task in page.tasks.iter_mut().filter(|task| task.status.is_final()) {
         let Some((id, row)) = rows.get(&task.index) else { continue };
         let detailed = views::task(state, *id, row);
@@ -63,7 +63,7 @@ pub(super) fn add_details(state: &State, page: &mut TaskPage, stored: &[(TaskId,
 pub(super) fn add_parameters(page: &mut TaskPage, spec: &JobSpec) {
     let mut bytes = 0;
     let last = page.tasks.iter_mut().position(|task| {
-        task.parameters = spec.sweep.iter().flat_map(|it| it.values(task.index)).collect();
+        task.parameters = spec.sweep.iter().flat_map(|it| it.values(task.index)).into_map();
         bytes += task.parameters.iter().map(|(name, it)| name.len() + it.len()).sum::<usize>();
         bytes += task.results.as_ref().map_or(0, Results::size);
         bytes > MAX_PAGE_BYTES

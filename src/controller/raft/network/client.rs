@@ -49,7 +49,7 @@ use drigs_client::rpc::{
         snapshot_piece::{End, Piece},
     },
 };
-use drigs_core::model::Timestamp;
+use drigs_core::model::{Collect as _, Timestamp};
 
 /// Creates connections to other controllers for openraft. Heartbeats and snapshots each get their own connection, separate from
 /// log entries and votes, to avoid head-of-line blocking.
@@ -147,7 +147,7 @@ impl Network {
             let reply = tokio::time::timeout(timeout + MAX_PROBE_CONNECT_TIME, reply).await;
             Some((id, reply.ok()?.ok()?))
         });
-        join_all(probes).await.into_iter().flatten().collect()
+        join_all(probes).await.into_iter().flatten().into_map()
     }
 
     fn connect(&self, endpoint: Endpoint) -> PeerClient<GrpcChannel> {
@@ -174,9 +174,9 @@ impl AddressBook {
     }
 
     pub fn update(&self, addresses: impl Iterator<Item = (NodeId, String)>) {
-        let listed: BTreeMap<_, _> = addresses.collect();
+        let listed = addresses.into_map();
         self.moves.send_modify(|moves| moves.retain(|id, to| listed.get(id) != Some(to)));
-        let now = listed.iter().map(|(id, at)| (*id, self.after_move(*id, at))).collect();
+        let now = listed.iter().map(|(id, at)| (*id, self.after_move(*id, at))).into_map();
         self.current.send_if_modified(|known| std::mem::replace(known, now) != *known);
     }
 
@@ -339,7 +339,7 @@ impl Peer {
         let (sender, chunks) = mpsc::channel(BUFFERED_CHUNKS);
         let file = outgoing(&self.network.dir, self.id);
         let executor = self.network.executor.clone();
-        let sending = tokio::spawn(async move {
+        let sending = drigs_client::spawn(async move {
             let result = send_chunks(&executor, snapshot.snapshot, &file, &sender).await;
             let _ = executor.blocking(move || std::fs::remove_file(file)).await;
             result

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{CudaCode, QuickFailures, WorkerName, counted, is_default};
+use crate::model::{CudaCode, QuickFailures, Sort as _, WorkerName, counted, is_default};
 
 /// What a job's attempts have shown about where it runs, besides its [`Refusals`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,7 +49,7 @@ impl Refusals {
             groups.entry(&refusal.reason).or_default().push(worker.as_str());
         }
         let mut groups = Vec::from_iter(groups);
-        groups.sort_by_key(|(_, workers)| workers[0]);
+        groups.order_by_key(|(_, workers)| workers[0]);
         groups.truncate(MAX_LISTED);
         groups.iter_mut().for_each(|(_, workers)| workers.truncate(MAX_LISTED));
         let omitted = self.0.len() - groups.iter().map(|(_, it)| it.len()).sum::<usize>();

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::model::{
-    Bytes, JobId, JobSpec, Millis, QueueLimits, Sweep, WorkerName,
+    Bytes, Collect as _, JobId, JobSpec, Millis, QueueLimits, Sweep, WorkerName,
     check::{Check, at_most, check_name, find_control, invalid},
 };
 
@@ -102,7 +102,7 @@ impl JobSpec {
         for path in
             self.remote().artifacts.iter().chain(checkpoints).filter(|it| !it.starts_with('/'))
         {
-            for (name, values) in BTreeSet::from_iter(sweep.parameters_in(path)) {
+            for (name, values) in sweep.parameters_in(path).into_set() {
                 let after = path.strip_prefix(&format!("{{{name}}}"));
                 let leaves = |value: &&String| {
                     let is_absolute = after.is_some_and(|after| {

@@ -9,8 +9,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Blockers, DependencyKind, Ending, Findings, GpuUuid, IndexSet, JobId, JobSpec, Layout, Millis,
-    Notified, NotifyEvent, Refusals, Sleep, Timestamp, UserName, is_default,
+    Blockers, Collect as _, DependencyKind, Ending, Findings, GpuUuid, IndexSet, JobId, JobSpec,
+    Layout, Millis, Notified, NotifyEvent, Refusals, Sleep, Timestamp, UserName, is_default,
 };
 
 /// A job's record in the replicated state. Unstarted and finished tasks are stored here as index ranges, so a large array stays
@@ -125,7 +125,7 @@ impl Job {
         Job {
             hold: spec.held.then(|| Hold { by: user.clone(), at: now }),
             queued: spec.indices(),
-            waits_for: spec.dependencies.iter().map(|it| (it.job, it.kind)).collect(),
+            waits_for: spec.dependencies.iter().map(|it| (it.job, it.kind)).into_map(),
             sleep: Sleep::initial(&spec, now).map(Arc::new),
             spec: Arc::new(spec),
             user,
@@ -222,7 +222,7 @@ impl Job {
     /// Returns the jobs that this job still waits for, with any kind of dependency.
     pub fn blocking_jobs(&self) -> BTreeSet<JobId> {
         let blockers = self.blockers.iter().flat_map(|it| it.values());
-        self.waits_for.keys().copied().chain(blockers.map(|blocker| blocker.job)).collect()
+        self.waits_for.keys().copied().chain(blockers.map(|blocker| blocker.job)).into_set()
     }
 
     /// Whether the job asks for a notification of `event`.

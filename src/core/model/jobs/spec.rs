@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Batch, Bytes, Capabilities, ComputeCapability, Constraints, CudaVersion, DependencyKind, Files,
-    Gpu, IndexSet, JobId, MilliCpus, Millis, Notify, Project, QueueName, Remote, Sweep, Timestamp,
-    is_default,
+    Batch, Bytes, Capabilities, Collect as _, ComputeCapability, Constraints, CudaVersion,
+    DependencyKind, Files, Gpu, IndexSet, JobId, MilliCpus, Millis, Notify, Project, QueueName,
+    Remote, Sweep, Timestamp, is_default,
     jobs::{batch::NO_BATCH, condition::NO_CONSTRAINTS, project::NO_PROJECT, remote::EMPTY},
 };
 
@@ -505,7 +505,7 @@ impl JobSpec {
     #[doc(hidden)]
     pub fn depend_on_inputs(&mut self) {
         let Some(remote) = &self.remote else { return };
-        let mut awaited: BTreeSet<JobId> = self.dependencies.iter().map(|it| it.job).collect();
+        let mut awaited = self.dependencies.iter().map(|it| it.job).into_set();
         let sources =
             remote.inputs.iter().map(|input| input.job).filter(|job| awaited.insert(*job));
         self.dependencies

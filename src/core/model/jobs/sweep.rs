@@ -1,7 +1,8 @@
 //! Parameter sweeps: job arrays with one task for each combination of values.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
+use crate::model::Collect as _;
 use serde::{Deserialize, Serialize};
 
 /// The values of each parameter of a sweep. Each array task gets one combination; as the task index rises, the alphabetically last
@@ -41,7 +42,7 @@ impl Sweep {
     #[doc(hidden)]
     pub fn path(&self, path: &str, index: u32, quote: fn(&str) -> String) -> String {
         let values = self.values(index).into_iter().map(|(name, value)| (name, quote(&value)));
-        substitute_word(path, &values.collect(), &mut 0)
+        substitute_word(path, &values.into_map(), &mut 0)
     }
 
     /// Returns the name and values of the parameter of each placeholder in `path`.
@@ -55,7 +56,7 @@ impl Sweep {
     /// Whether each task gets its own `path`, because it names every parameter that has several values.
     #[doc(hidden)]
     pub fn separates_tasks(&self, path: &str) -> bool {
-        let named = BTreeSet::from_iter(self.parameters_in(path).map(|(name, _)| name));
+        let named = self.parameters_in(path).map(|(name, _)| name).into_set();
         !named.is_empty() && self.0.iter().all(|(name, it)| it.len() == 1 || named.contains(name))
     }
 
@@ -74,7 +75,7 @@ impl Sweep {
         let longest = self.0.iter().filter_map(|(name, values)| {
             Some((name.clone(), values.iter().max_by_key(|value| value.len())?.clone()))
         });
-        longest.collect()
+        longest.into_map()
     }
 
     /// Returns the name of a sweep parameter whose `{NAME}` placeholder will not be replaced, so that the user can be warned.

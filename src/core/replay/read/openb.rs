@@ -6,10 +6,12 @@
 //! A pod can also list the GPU models that it allows (`gpu_spec`, separated by `|`). The pod then requires a machine label named
 //! `gpu_spec:LIST`, and that label is given to every machine whose GPU model is in the list.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crate::{
-    model::{Bytes, GpuRequest, JobSpec, MilliCpus, Millis, Request, Timestamp, UserName},
+    model::{
+        Bytes, Collect as _, GpuRequest, JobSpec, MilliCpus, Millis, Request, Timestamp, UserName,
+    },
     replay::{
         read::{
             MAX_GPUS, MachineNames, ReadError,
@@ -83,7 +85,7 @@ fn pod(row: &Row<'_>) -> Result<Job, ReadError> {
         spec: JobSpec {
             name: row.text("name").to_owned(),
             request: Request { cpus, memory, gpus, ..Request::default() },
-            labels: label.into_iter().collect(),
+            labels: label.into_map(),
             ..JobSpec::default()
         },
         divides: false,
@@ -122,8 +124,7 @@ impl Trace {
     /// of allowed models (`gpu_spec`). Each machine gets the label of every list that contains its model.
     pub(in crate::replay) fn label_models(&mut self) {
         let labels = self.jobs.iter().flat_map(|job| job.spec.labels.keys());
-        let lists: BTreeSet<&str> =
-            labels.filter_map(|label| label.strip_prefix(LABEL_PREFIX)).collect();
+        let lists = labels.filter_map(|label| label.strip_prefix(LABEL_PREFIX)).into_set();
         for machine in &mut self.machines {
             let Some(model) = machine.gpus.first().map(|gpu| gpu.name.as_str()) else { continue };
             let matching = lists.iter().filter(|list| list.split('|').any(|name| name == model));

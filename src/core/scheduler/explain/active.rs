@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use crate::scheduler::format::{MAX_LISTED, expected_time, more, names, relative_time};
 use crate::{
     model::{
-        Attempt, AttemptId, Job, JobId, Link, LostAfter, Millis, PartStatus, StopReason, Task,
-        Timestamp, Worker, WorkerId, counted,
+        Attempt, AttemptId, Collect as _, Job, JobId, Link, LostAfter, Millis, PartStatus,
+        StopReason, Task, Timestamp, Worker, WorkerId, counted,
     },
     scheduler::{
         Countdown, View, capacity::Deadline, feasibility::Destinations, subqueue::retry_times,
@@ -130,7 +130,7 @@ impl Active<'_> {
         }
         let mut rule =
             format!("after {run_lease} without worker contact, if another worker can run it");
-        let renewers: BTreeSet<u64> = worker.renewers.all().collect();
+        let renewers = worker.renewers.all().into_set();
         if !renewers.is_empty() {
             rule += &format!(" and these controllers are reachable: {}", list(&renewers));
         }

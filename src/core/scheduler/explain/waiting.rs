@@ -3,8 +3,8 @@
 use super::unavailable_gpus::unavailable_gpus;
 use crate::{
     model::{
-        Blocker, Condition, Job, JobId, Layout, Reservation, TaskId, TaskStatus, Timestamp,
-        WaitReason, WorkerId, counted,
+        Blocker, Condition, Job, JobId, Layout, Reservation, Sort as _, TaskId, TaskStatus,
+        Timestamp, WaitReason, WorkerId, counted,
     },
     scheduler::{
         Reasons,
@@ -262,7 +262,7 @@ impl Waiting<'_> {
             .map(|(id, held)| (held.deadline.until(now).unwrap_or(Timestamp(u64::MAX)), id, held))
             .filter(|(.., held)| !wants_gpus || !held.resources.gpus.is_empty())
             .collect();
-        holders.sort_unstable_by_key(|(end, worker, held)| (*end, held.attempt, *worker));
+        holders.order_by_key(|(end, worker, held)| (*end, held.attempt, *worker));
         let lines = holders.iter().take(MAX_LISTED).map(|holder| self.holder(holder));
         lines.chain(more(holders.len(), "task(s) using resources that this job needs")).collect()
     }

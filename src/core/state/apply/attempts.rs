@@ -9,9 +9,9 @@ use crate::level::{
     SHARED_CLUSTER_LEVEL, USABLE_GPUS_LEVEL, WORKER_TIMES,
 };
 use crate::model::{
-    Attempt, AttemptId, Batch, EndReason, Ending, Epoch, GpuFaults, Job, JobId, Millis, Part,
-    PartStatus, Placement, Results, Retry, RetryCause, Slice, StopReason, Tail, Task, TaskId,
-    TaskStatus, Timestamp, Worker, WorkerId,
+    Attempt, AttemptId, Batch, Collect as _, EndReason, Ending, Epoch, GpuFaults, Job, JobId,
+    Millis, Part, PartStatus, Placement, Results, Retry, RetryCause, Slice, StopReason, Tail, Task,
+    TaskId, TaskStatus, Timestamp, Worker, WorkerId,
 };
 use crate::state::{
     Conflict, Event, Outcome, Rejection, State,
@@ -662,7 +662,7 @@ fn next_retry(
         }
         task.cluster_failures += 1;
         task.avoid =
-            attempt.parts.iter().filter(is_worker_fault).map(|it| it.slice.worker).collect();
+            attempt.parts.iter().filter(is_worker_fault).map(|it| it.slice.worker).into_set();
         let tries = task.cluster_failures;
         return (tries <= MAX_CLUSTER_FAILURES).then(|| now + backoff(tries - 1, 10_000, 600_000));
     }

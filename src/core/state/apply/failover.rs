@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use crate::level::WORKER_FAULTS_LEVEL;
 use crate::model::{
-    AttemptId, Capabilities, Connection, JobSpec, Millis, Renewers, Silence, Slice, TaskStatus,
-    Worker, WorkerId, run_lease,
+    AttemptId, Capabilities, Collect as _, Connection, JobSpec, Millis, Renewers, Silence, Slice,
+    TaskStatus, Worker, WorkerId, run_lease,
 };
 use crate::state::{Outcome, Rejection, State};
 
@@ -78,7 +78,7 @@ impl State {
             renewers.former.clear();
         }
         if controllers != renewers.controllers {
-            let former = renewers.all().filter(|id| !controllers.contains(id)).collect();
+            let former = renewers.all().filter(|id| !controllers.contains(id)).into_set();
             renewers = Renewers { version: self.next_renewal_version(), controllers, former };
         }
         self.put_worker(id, Worker { renewers, ..worker });

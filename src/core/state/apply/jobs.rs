@@ -12,9 +12,9 @@ use crate::level::{
     SHARED_CLUSTER_LEVEL, WORKER_TIMES,
 };
 use crate::model::{
-    Attempt, AttemptId, DEFAULT_FAILOVER, DependencyKind, EndReason, Ending, FirstFailure,
-    GpuFaults, Hold, IdempotencyKey, IndexSet, Job, JobId, JobSpec, Millis, QueueName, StateSet,
-    StopReason, Task, TaskId, TaskState, TaskStatus, UserName,
+    Attempt, AttemptId, Collect as _, DEFAULT_FAILOVER, DependencyKind, EndReason, Ending,
+    FirstFailure, GpuFaults, Hold, IdempotencyKey, IndexSet, Job, JobId, JobSpec, Millis,
+    QueueName, StateSet, StopReason, Task, TaskId, TaskState, TaskStatus, UserName,
 };
 use crate::state::{
     Command, Conflict, Digest, Event, KeyUse, Outcome, Rejection, State, SubmitJob, Target, Touched,
@@ -283,8 +283,7 @@ impl State {
         id: JobId,
         job: &Job,
     ) -> Result<BTreeMap<JobId, DependencyKind>, Rejection> {
-        let mut dependencies: BTreeMap<_, _> =
-            job.spec.dependencies.iter().map(|it| (it.job, it.kind)).collect();
+        let mut dependencies = job.spec.dependencies.iter().map(|it| (it.job, it.kind)).into_map();
         if let Some((on, kind)) = self.failed_dependency(&dependencies) {
             return Err(Rejection::DependencyNotSatisfied { job: id, on, kind });
         }

@@ -4,7 +4,7 @@
 //! applied, its caller looks up [`State::archived_keys_needed`] there, and passes the result to [`State::recall_keys`].
 
 use crate::level::ARCHIVED_KEYS;
-use crate::model::{IdempotencyKey, Millis, Timestamp};
+use crate::model::{Collect as _, IdempotencyKey, Millis, Timestamp};
 use crate::state::{Batch, Command, Counters, KeyUse, State};
 
 /// Retention time of idempotency keys.
@@ -31,7 +31,7 @@ impl State {
 
     /// Makes archived idempotency keys known to the next [`State::apply_batch`].
     pub fn recall_keys(&mut self, keys: Vec<(IdempotencyKey, KeyUse)>) {
-        self.recalled_keys = keys.into_iter().collect();
+        self.recalled_keys = keys.into_map();
     }
 
     /// Returns the first request that used `key`, unless the key has expired.

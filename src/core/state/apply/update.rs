@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::model::{
-    Attempt, Capabilities, Job, JobId, JobSpec, JobUpdate, Millis, TaskId, WorkerId,
+    Attempt, Capabilities, Collect as _, Job, JobId, JobSpec, JobUpdate, Millis, TaskId, WorkerId,
 };
 use crate::state::{Conflict, Event, InvalidValue, Outcome, Rejection, State, Touched};
 
@@ -62,7 +62,7 @@ impl State {
     fn replace_dependencies(&self, id: JobId, job: &mut Job) -> Result<(), Rejection> {
         job.spec.dependencies.iter().try_for_each(|it| self.check_dependency(it.job))?;
         self.check_conditions(&job.spec)?;
-        job.waits_for = job.spec.dependencies.iter().map(|it| (it.job, it.kind)).collect();
+        job.waits_for = job.spec.dependencies.iter().map(|it| (it.job, it.kind)).into_map();
         if let Some((on, kind)) = self.failed_dependency(&job.waits_for) {
             return Err(Conflict::DependencyFailed(format!("{kind}:{on}")).into());
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::model::{Grant, JobId, Removal, Rules, Settings, UserName, WorkerId};
+use crate::model::{Collect as _, Grant, JobId, Removal, Rules, Settings, UserName, WorkerId};
 use crate::state::{Conflict, Counters, Event, Outcome, Rejection, State, Table};
 
 /// Maximum number of one user's unfinished jobs under [protection](Settings::protection). Every controller keeps them in memory, so
@@ -148,7 +148,7 @@ fn remove_name(users: &mut BTreeSet<UserName>, user: &UserName) {
 }
 
 fn select<K: Ord + Clone, V>(table: &Table<K, V>, is_own: impl Fn(&K, &V) -> bool) -> BTreeSet<K> {
-    table.iter().filter(|(key, row)| is_own(key, row)).map(|(key, _)| key.clone()).collect()
+    table.iter().filter(|(key, row)| is_own(key, row)).map(|(key, _)| key.clone()).into_set()
 }
 
 fn delete<K: Ord + Clone, V>(table: &mut Table<K, V>, is_own: impl Fn(&K, &V) -> bool) {

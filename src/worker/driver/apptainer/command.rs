@@ -12,7 +12,7 @@ use crate::{
     driver::env::{CONTAINER_CACHE, CONTAINER_HOME, env_var},
     system::sys::error_text,
 };
-use drigs_core::model::{Bytes, Container, submit_context::Variables};
+use drigs_core::model::{Bytes, Container, Sort as _, submit_context::Variables};
 
 /// Variables that Apptainer's shell interpreter drops, or takes as instructions.
 const RESERVED: [&str; 6] = ["UID", "EUID", "GID", "DIRSTACK", "APPEND_PATH", "PREPEND_PATH"];
@@ -116,7 +116,7 @@ impl Invocation {
         }
         volumes.extend(instance.volumes.clone());
         // A mount would hide an earlier one below it.
-        volumes.sort_by_key(|(_, target)| split(target).0.components().count());
+        volumes.order_by_key(|(_, target)| split(target).0.components().count());
 
         let mut flags = vec![settings.apptainer.program.display().to_string()];
         flags.extend(EXEC.into_iter().chain(settings.has_gpus.then_some("--nv")).map(String::from));

@@ -9,7 +9,7 @@ use super::{command::Invocation, settings::Instance};
 use crate::{attempt_dir::Launch, driver::env::is_portable, system::sys};
 use drigs_client::api::{exec::EXEC_FAILED, step::StepContainer};
 use drigs_client::telemetry::print_stderr;
-use drigs_core::model::submit_context::Variables;
+use drigs_core::model::{Collect as _, submit_context::Variables};
 
 /// The command-line argument that makes the worker's program run the remaining ones in a step's container.
 const ARGUMENT: &str = "__container";
@@ -54,7 +54,7 @@ pub fn run_if_asked() {
 
 fn run() -> Result<std::convert::Infallible, String> {
     let texts = env::vars_os().map(|(name, value)| (name.into_string(), value.into_string()));
-    let mut env: Variables = texts.filter_map(|(name, value)| name.ok().zip(value.ok())).collect();
+    let mut env: Variables = texts.filter_map(|(name, value)| name.ok().zip(value.ok())).into_map();
     let invocation = env.remove(INVOCATION).and_then(|json| serde_json::from_str(&json).ok());
     let invocation: Invocation = invocation.ok_or("this command is for internal use")?;
     let named = invocation.step_variables.clone().unwrap_or_default();

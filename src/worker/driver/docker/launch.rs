@@ -18,7 +18,7 @@ use crate::driver::{
     native,
 };
 use crate::{attempt_dir::Launch, system::tool::on_path};
-use drigs_core::model::{Bytes, Container, Pull};
+use drigs_core::model::{Bytes, Collect as _, Container, Pull};
 
 /// A usable Docker installation on this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -226,7 +226,7 @@ impl Docker {
         let own = ["HOME", "PATH"].map(|name| Some((name.to_owned(), env::var(name).ok()?)));
         Launch {
             argv: args,
-            env: others.chain(own.into_iter().flatten()).collect(),
+            env: others.chain(own.into_iter().flatten()).into_map(),
             working_dir: String::from("/"),
             preferred_dir: None,
             // The Docker client needs the agent's privileges.

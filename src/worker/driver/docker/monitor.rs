@@ -27,7 +27,7 @@ impl Monitor {
         let (first_done, first_probe) = oneshot::channel();
         let recheck = Arc::new(Notify::new());
         let requested = recheck.clone();
-        let task = tokio::spawn(async move {
+        let task = drigs_client::spawn(async move {
             let (mut first_done, mut logged_error) = (Some(first_done), None);
             loop {
                 let found = probe(has_gpus, &mut logged_error).await;

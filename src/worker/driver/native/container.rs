@@ -2,6 +2,7 @@
 
 use crate::driver::env::{SERVICE_PORT, SERVICE_PREFIX, is_portable, is_proxy};
 use crate::{driver::Work, shim::script::original_path};
+use drigs_core::model::Collect as _;
 use drigs_core::model::submit_context::{
     self, SCRIPT, SUBMIT_DIR, Variables, script::ScriptCommand,
 };
@@ -23,7 +24,7 @@ exec "$_interpreter" ${_option:+"$_option"} "$_file" "$@""#;
 /// Returns a copy of the job description whose command and environment variables are valid inside a container.
 pub fn adapt(work: &Work) -> Work {
     let captured = submit_context::captured(&work.env).filter(|(name, _)| is_portable(name));
-    let mut env: Variables = captured.chain(submit_context::explicit(&work.env)).collect();
+    let mut env: Variables = captured.chain(submit_context::explicit(&work.env)).into_map();
     for name in [SERVICE_PORT, SERVICE_PREFIX] {
         env.extend(work.env.get(name).map(|value| (name.to_owned(), value.clone())));
     }

@@ -144,7 +144,7 @@ impl Check {
 
     fn start(&mut self, probe: Probe, depth: Depth, on_answer: Arc<Notify>) {
         let ((sender, answer), is_full) = (oneshot::channel(), depth != Depth::Versions);
-        let task = tokio::spawn(async move {
+        let task = drigs_client::spawn(async move {
             let _ = sender.send(probe.run(&depth).await);
             on_answer.notify_one();
         });

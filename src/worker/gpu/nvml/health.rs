@@ -9,7 +9,9 @@ use super::{
     reader::{Card, Links},
     xid::{self, Remedy},
 };
-use drigs_core::model::{Bytes, Gpu, GpuHealth, GpuUuid, Millis, Timestamp, topology::Topology};
+use drigs_core::model::{
+    Bytes, Collect as _, Gpu, GpuHealth, GpuUuid, Millis, Sort as _, Timestamp, topology::Topology,
+};
 
 /// All GPUs seen since the machine booted, with their health. Cards cannot be unplugged from a running machine, so none is
 /// forgotten. The worker stores this on disk, so the GPUs stay known while the driver hangs.
@@ -77,12 +79,15 @@ impl HealthTracker {
     /// Maps each GPU's UUID to that of its physical card. Includes GPUs that no longer exist because the MIG layout changed.
     pub fn cards(&self) -> BTreeMap<GpuUuid, String> {
         let known = self.known.iter().map(|known| (known.gpu.uuid.clone(), known.card.clone()));
-        self.removed.clone().into_iter().chain(known).collect()
+        self.removed.clone().into_iter().chain(known).into_map()
     }
 
     /// Returns the minor device number of each GPU that has a device node. A MIG instance has the number of its physical card.
     pub fn minors(&self) -> BTreeMap<GpuUuid, u8> {
-        self.known.iter().filter_map(|known| Some((known.gpu.uuid.clone(), known.minor?))).collect()
+        self.known
+            .iter()
+            .filter_map(|known| Some((known.gpu.uuid.clone(), known.minor?)))
+            .into_map()
     }
 
     pub fn topology(&self) -> Option<Topology> {
@@ -139,7 +144,7 @@ impl HealthTracker {
             });
         }
         let order = |known: &TrackedGpu| (known.bus.clone(), known.place, known.gpu.uuid.clone());
-        self.known.sort_by_cached_key(order);
+        self.known.order_by_key(order);
         for (index, known) in (0..).zip(&mut self.known) {
             known.gpu.index = index;
         }

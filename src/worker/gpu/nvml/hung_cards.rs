@@ -52,7 +52,7 @@ impl HungCards {
         self.cards.send_modify(|cards| _ = cards.insert(card));
         self.retry_task.get_or_insert_with(|| {
             let driver = Driver::new(self.library.clone());
-            AbortOnDropHandle::new(tokio::spawn(retry(driver, self.cards.clone())))
+            AbortOnDropHandle::new(drigs_client::spawn(retry(driver, self.cards.clone())))
         });
     }
 

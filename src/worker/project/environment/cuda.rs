@@ -9,7 +9,7 @@ use super::{fatbin, installed};
 use crate::project::{command::SetupError, settings::CudaTarget};
 use drigs_client::spec::dependency_file::implied_cuda;
 use drigs_core::model::{
-    ComputeCapability, CudaCode, CudaVersion, Environment, submit_context::Variables,
+    Collect as _, ComputeCapability, CudaCode, CudaVersion, Environment, submit_context::Variables,
 };
 
 struct Package {
@@ -145,7 +145,7 @@ impl Package {
         let oldest = oldest_target(cuda.major);
         let binaries =
             (oldest.major..=newest).map(|major| ComputeCapability { major, minor: 0 }.max(oldest));
-        CudaCode { binaries: binaries.collect(), ..self.code(cuda.major) }
+        CudaCode { binaries: binaries.into_set(), ..self.code(cuda.major) }
     }
 }
 

@@ -12,6 +12,7 @@ use crate::{
         sys,
     },
 };
+use drigs_core::model::Sort as _;
 
 /// The signal with which `drigs exec` and SSH sessions restart the timer. Its default action is to do nothing.
 pub const IN_USE: Signal = Signal::URG;
@@ -77,7 +78,7 @@ impl IdleTimer {
     fn processes(&mut self) -> Vec<(Stat, Activity)> {
         let shim = getppid().map_or(0, |pid| pid.as_raw_nonzero().get());
         let mut all = [process::subtree(shim), self.scope.processes(shim)].concat();
-        all.sort_by_key(|stat| stat.process);
+        all.order_by_key(|stat| stat.process);
         all.dedup_by_key(|stat| stat.process);
         all.retain(|stat| stat.process.pid != std::process::id().cast_signed());
         all.into_iter().filter_map(|stat| Some((stat, Activity::read(stat.process)?))).collect()

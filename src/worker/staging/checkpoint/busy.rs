@@ -1,13 +1,14 @@
 //! Follows which files a job is writing, from scan to scan.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
 
 use crate::checkpoint_dir::{Listing, Version, names::step};
 use drigs_client::blob::writers;
+use drigs_core::model::Collect as _;
 
 /// Interval between scans. A file that is unchanged between two scans is no longer being written.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -64,9 +65,8 @@ pub struct Use {
 impl Activity {
     /// Records a scan. The files that `stored` has in the same version have no writer.
     pub fn observe(&mut self, listing: &Listing, stored: &Listing, writer: Writer) {
-        let (before, stored) =
-            (std::mem::take(&mut self.files), BTreeMap::from_iter(stored.files()));
-        let logs = BTreeSet::from_iter(listing.entries.iter().flat_map(|it| it.logs.keys()));
+        let (before, stored) = (std::mem::take(&mut self.files), stored.files().into_map());
+        let logs = listing.entries.iter().flat_map(|it| it.logs.keys()).into_set();
         let intervals =
             (self.elapsed.div_duration_f32(POLL_INTERVAL).round() as u32).clamp(1, MAX_DELAY);
         let was_open = |path: &Path| before.get(path).is_some_and(|it| it.is_open);
@@ -76,9 +76,7 @@ impl Activity {
                     && (stored.get(path) != Some(it) || was_open(path))
                     && (with_logs || !logs.contains(path))
             });
-            files
-                .filter_map(|(path, it)| Some((it.inode, path.file_name()?)))
-                .collect::<writers::Files<'_>>()
+            files.filter_map(|(path, it)| Some((it.inode, path.file_name()?))).into_set()
         };
         let mut open = writers::open(&candidates(true), self.pids.as_deref());
         let mut others = candidates(false);

@@ -16,6 +16,7 @@ use std::{
 use super::{busy::Activity, select::Choice};
 use crate::checkpoint_dir::{Version, names::is_log, open};
 use drigs_client::blob::{self, Dir, Kind, Sink, Stamped, StatCache, writers};
+use drigs_core::model::Sort as _;
 
 /// The files of one snapshot may take 1/N of the worker's descriptors.
 const DESCRIPTOR_DIVISOR: u64 = 16;
@@ -73,7 +74,7 @@ impl Captured {
         }
         let needed = files.iter_mut().zip(known.lacks(&listed)).filter(|it| it.1);
         let (mut needed, mut failed) = (Vec::from_iter(needed.map(|it| it.0)), BTreeSet::new());
-        needed.sort_by_key(|it| Reverse(it.version.size));
+        needed.order_by_key(|it| Reverse(it.version.size));
         let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile)
             .current
             .unwrap_or(u64::MAX);

@@ -10,6 +10,7 @@ use futures::TryStreamExt as _;
 
 use super::manifest::Manifest;
 use drigs_client::blob::{self, ChunkRef, Entry, Kind, Tree};
+use drigs_core::model::Sort as _;
 
 pub struct Held {
     pub entry: Entry,
@@ -43,7 +44,7 @@ pub async fn find(
     manifest
         .entries
         .extend(old.entries.into_iter().filter(|(name, _)| paths.contains(Path::new(name))));
-    manifest.entries.sort_by_key(|it| it.1);
+    manifest.entries.order_by_key(|it| it.1);
     manifest
         .links
         .extend(old.links.into_iter().filter(|(name, _)| paths.contains(Path::new(name))));

@@ -22,7 +22,7 @@ use crate::staging::{
 };
 use drigs_client::api::blob::ChunkStore;
 use drigs_client::blob::{self, Dir, Entry, Extractor, Kind, Limits, Sink, Tree};
-use drigs_core::model::TreeRef;
+use drigs_core::model::{Collect as _, TreeRef};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Output {
@@ -100,7 +100,7 @@ fn list_artifacts(plan: &Plan, path: &Path) -> blob::Result<(Dir, Listing)> {
     // The checkpoint directory has its own rules.
     if let Some(inner) = plan.checkpoint_dir.as_deref().and_then(resolve) {
         listing.remove_files(
-            &listing.files().map(|it| it.0).filter(|it| it.starts_with(&inner)).cloned().collect(),
+            &listing.files().map(|it| it.0).filter(|it| it.starts_with(&inner)).cloned().into_set(),
         );
         listing.directories.retain(|it, _| !it.starts_with(&inner));
         listing.links.retain(|it, _| !it.starts_with(&inner));

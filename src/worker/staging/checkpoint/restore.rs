@@ -21,7 +21,7 @@ use crate::checkpoint_dir::{self, Integrity, LATEST, Listing, names::step, open}
 use crate::{staging::user::io_error, system::clock::CLOCK_TICK};
 use drigs_client::api::blob::ChunkStore;
 use drigs_client::blob::{self, Dir, Entry, Extractor, Kind, Limits, Sink, Tree};
-use drigs_core::model::TreeRef;
+use drigs_core::model::{Collect as _, TreeRef};
 
 /// Maximum length of a message from a manifest in the job's output, in characters.
 const MAX_NOTICE_CHARS: usize = 2000;
@@ -117,7 +117,7 @@ fn notices(manifest: &Manifest, setup: &Setup) -> Vec<String> {
 /// Makes all nodes of a gang resume from the newest step that all their snapshots have, if there is one. Removes the entries of
 /// later steps from the manifests, and returns them.
 fn keep_common_step(manifests: &mut [Manifest]) -> BTreeSet<PathBuf> {
-    let steps = manifests.iter().map(|it| it.steps().collect::<BTreeSet<_>>());
+    let steps = manifests.iter().map(|it| it.steps().into_set());
     let steps: Vec<_> = steps.filter(|it| !it.is_empty()).collect();
     let is_common = |step: &&u64| steps.iter().all(|it| it.contains(step));
     let mut removed = BTreeSet::new();
@@ -203,7 +203,7 @@ impl Target {
         download: blob::Download,
     ) -> blob::Result<()> {
         let mut extractor = Extractor::new(dir, Limits::default())?;
-        let times = manifest.entries.iter().map(|(name, at)| (Path::new(name), *at)).collect();
+        let times = manifest.entries.iter().map(|(name, at)| (Path::new(name), *at)).into_map();
         let (attributes, sink) = (manifest.attributes.iter(), &mut extractor);
         let mut filter = Filter { target: self, times, attributes, sink, written: Vec::new() };
         download.copy_to(&mut filter)?;

@@ -25,7 +25,7 @@ use crate::staging::{
 };
 use crate::system::process::{self, Process};
 use drigs_client::blob::{self, Dir, StatCache};
-use drigs_core::model::Bytes;
+use drigs_core::model::{Bytes, Collect as _};
 
 #[derive(Clone, Default)]
 pub struct Scanner {
@@ -108,7 +108,7 @@ impl Scanner {
             let Ok(Some((dir, listing))) = listed else { continue };
             let writer = prepare(activity, &listing, writer);
             activity.observe(&listing, stored, writer);
-            let independent = listing.files().map(|it| it.0.clone()).collect();
+            let independent = listing.files().map(|it| it.0.clone()).into_set();
             let mut choice = Choice { listing, independent, ..Choice::default() };
             // What can be read of a results file is used.
             choice.hold_unfinished(

@@ -14,6 +14,7 @@ use crate::checkpoint_dir::{
     names::{series, step},
 };
 use drigs_client::blob::Dir;
+use drigs_core::model::Collect as _;
 
 /// Follows a checkpoint directory from scan to scan.
 #[derive(Clone, Default)]
@@ -82,8 +83,7 @@ impl Watch {
         uploaded.remove_files(&independent);
         let (before, uploaded) = (by_name(&self.seen), by_name(&uploaded));
         let is_changed = |it: &&Entry| self.is_written_by_job(it) && !is_in(&uploaded, it);
-        let changed =
-            BTreeSet::from_iter(saves.entries.iter().filter(is_changed).map(|it| &*it.name));
+        let changed = saves.entries.iter().filter(is_changed).map(|it| &*it.name).into_set();
         let is_behind = saves.checkpoints().any(|it| changed.contains(&*it.name));
         let scan = Scan {
             watch: self,
@@ -190,8 +190,8 @@ impl Scan<'_> {
     fn unfinished(&self) -> Result<BTreeSet<String>, String> {
         let Scan { watch, listing, changed, .. } = self;
         let weights = || listing.checkpoints().filter(|it| it.has_weights());
-        let is_single = !watch.is_gang
-            && weights().map(|it| series(&it.name)).collect::<BTreeSet<_>>().len() <= 1;
+        let is_single =
+            !watch.is_gang && weights().map(|it| series(&it.name)).into_set().len() <= 1;
         // A file such as `model.bin` may belong to the same save as `model_2.bin`.
         let is_in_place = weights().any(|it| it.step().is_none() && changed.contains(&*it.name));
         let (mut last, mut names, mut steps) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
@@ -313,8 +313,7 @@ impl Scan<'_> {
     ) -> Result<Choice, String> {
         let Scan { watch, changed, writer, .. } = self;
         let pointers = listing.pointers.iter().filter(|(_, it)| unfinished.contains(*it));
-        let mut held =
-            BTreeSet::from_iter(unfinished.iter().chain(pointers.map(|it| it.0)).cloned());
+        let mut held = unfinished.iter().chain(pointers.map(|it| it.0)).cloned().into_set();
         listing.remove(&held);
         // A later version of a pointer may name a checkpoint that the snapshot lacks.
         listing.pointers.keys().for_each(|it| _ = independent.remove(Path::new(it)));
@@ -332,7 +331,7 @@ impl Scan<'_> {
             }
             held.extend(watch.stored.iter().filter(lacks).cloned());
         }
-        let held = held.iter().map(PathBuf::from).collect();
+        let held = held.iter().map(PathBuf::from).into_set();
         let mut choice = Choice { listing, held, independent, has_checkpoint, has_changed: false };
         choice.hold_unfinished(self.dir, &watch.activity, *writer, choice.last_save());
         let is_used = choice.listing.entries.iter().any(|it| watch.is_written_by_job(it));
@@ -344,7 +343,7 @@ impl Scan<'_> {
 }
 
 fn by_name(listing: &Listing) -> BTreeMap<&str, &Entry> {
-    listing.entries.iter().map(|it| (it.name.as_str(), it)).collect()
+    listing.entries.iter().map(|it| (it.name.as_str(), it)).into_map()
 }
 
 /// Whether `entries` has `entry` with the same files. Logs do not count.

@@ -1,7 +1,6 @@
 //! Uploads a snapshot whose files are [captured](super::capture).
 
 use std::{
-    collections::BTreeSet,
     fs::File,
     io,
     path::{Path, PathBuf},
@@ -20,7 +19,7 @@ use crate::{
     system::account::Account,
 };
 use drigs_client::blob::{self, Dir, Kind, Progress, Sink, StatCache, Tree};
-use drigs_core::model::BlobKind;
+use drigs_core::model::{BlobKind, Collect as _};
 
 pub struct Snapshot {
     /// The checkpoint directory, and then the outputs.
@@ -42,7 +41,7 @@ impl Snapshot {
             Vec::from_iter(part.choice.held.union(&part.failed).map(|it| part.prefix.join(it)))
         };
         let (paths, store, mut held) =
-            (BTreeSet::from_iter(self.parts.iter().flat_map(held_in)), client.store(), Vec::new());
+            (self.parts.iter().flat_map(held_in).into_set(), client.store(), Vec::new());
         if !paths.is_empty()
             && let Some(last) = client.downloads().await?.checkpoints.first()
         {

@@ -6,10 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
@@ -24,7 +21,10 @@ use crate::shim::control::{ToAgent, notify_agent};
 use crate::staging::{client::Client, plan::Plan, user};
 use crate::system::process::Process;
 use drigs_client::api::{ErrorKind, blob::is_incomplete};
-use drigs_client::blob::{self, StatCache};
+use drigs_client::{
+    blob::{self, StatCache},
+    spawn_blocking,
+};
 use drigs_core::model::{EndReason, Ending, Millis};
 
 /// Maximum pause after an upload. The pause grows with the job's run time, which limits the Raft writes of a job that saves often.
@@ -269,8 +269,9 @@ impl Uploader {
             scanner.capture(&mut chosen, known, spool).map(|it| (it, chosen))
         };
         let (snapshot, chosen) = blob::on_thread(capture).await?;
-        let task =
-            tokio::spawn(snapshot.store(self.client.clone(), self.scanner.plan.account.clone()));
+        let task = drigs_client::spawn(
+            snapshot.store(self.client.clone(), self.scanner.plan.account.clone()),
+        );
         self.upload = Some(Upload { task: AbortOnDropHandle::new(task), chosen, began });
         Ok(())
     }

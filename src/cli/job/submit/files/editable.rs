@@ -13,7 +13,7 @@ use std::{
 };
 
 use drigs_client::spec::files::Selection;
-use drigs_core::model::{JobSpec, submit_context};
+use drigs_core::model::{Collect as _, JobSpec, submit_context};
 
 /// The start of the names that setuptools gives to its link trees and import hooks. Its hook yields to `PYTHONPATH`.
 const SETUPTOOLS_PREFIX: &str = "__editable__";
@@ -100,7 +100,7 @@ fn prefixes(spec: &JobSpec) -> BTreeSet<PathBuf> {
     directories.extend(variable(spec, "PATH").iter().flat_map(env::split_paths));
     let bins = directories.iter().filter(|it| it.is_absolute() && it.ends_with("bin"));
     prefixes.extend(bins.filter_map(|it| it.parent().map(Path::to_owned)));
-    prefixes.iter().flat_map(fs::canonicalize).collect()
+    prefixes.iter().flat_map(fs::canonicalize).into_set()
 }
 
 fn site_directories(prefix: &Path) -> impl Iterator<Item = PathBuf> {

@@ -19,7 +19,7 @@ use drigs_client::blob::{
     Walker, writers,
 };
 use drigs_client::spec::files::{Selected, Selection};
-use drigs_core::model::{BlobHash, Bytes};
+use drigs_core::model::{BlobHash, Bytes, Collect as _};
 
 /// A smaller upload is not cached, because reading it takes no noticeable time.
 const MIN_CACHED_SIZE: Bytes = Bytes::from_mib(16);
@@ -43,7 +43,7 @@ pub async fn upload(
             let known = files.iter().zip(listed.files.values());
             let known = known
                 .filter_map(|(it, file)| Some((it.stamp?.inode, file.path.file_name()?)))
-                .collect();
+                .into_set();
             let (open, mapped) = (writers::open(&known, None), writers::mapped(&known, None));
             for file in &mut files {
                 file.stamp.take_if(|it| open.contains_key(&it.inode) || mapped.contains(&it.inode));

@@ -60,7 +60,7 @@ impl Handler {
     }
 
     fn forward(&self, to: Destination, channel: Channel<Msg>, reply: ChannelOpenHandle) {
-        tokio::spawn(forward::run(self.job.clone(), self.shim, to, channel, reply));
+        drigs_client::spawn(forward::run(self.job.clone(), self.shim, to, channel, reply));
     }
 }
 
