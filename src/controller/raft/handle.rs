@@ -223,7 +223,8 @@ impl Raft {
     /// Returns the leader's ID, unless this follower has lost contact with the leader or this leader has lost its quorum.
     pub async fn living_leader(&self) -> Option<NodeId> {
         let now = self.leadership().borrow().clone();
-        if now.is_me {
+        // A leader that no quorum has acknowledged yet counts from its election, as a follower does from its last contact.
+        if self.quorum_age().is_some() {
             return now.leader.filter(|_| !self.lacks_quorum());
         }
         // The Raft core blocks while too many entries wait to be applied, and then does not hear the leader either.

@@ -1,7 +1,7 @@
 //! Tests of replication, failover and leadership transfer.
 
 use std::{
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
@@ -248,6 +248,27 @@ async fn reads_and_writes_fail_without_a_quorum() {
     assert!(raft.linearize().await.is_err());
     wait_until_async("the leader notices the loss of its quorum", async || {
         raft.quorum_age().is_none_or(|age| age > Duration::from_millis(400))
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_leader_that_loses_its_voters_right_after_the_election_is_not_reported() {
+    let mut cluster = Cluster::started(3).await;
+    let old = cluster.leader().await;
+    cluster.refuses_entries.store(true, Ordering::Relaxed);
+    cluster.stop(old).await;
+    let mut elected = None;
+    wait_until_async("another leader is elected", async || {
+        elected =
+            cluster.nodes.keys().copied().find(|id| cluster.raft(*id).leadership().borrow().is_me);
+        elected.is_some()
+    })
+    .await;
+    let new = elected.unwrap();
+    cluster.stop((1..=3).find(|id| ![old, new].contains(id)).unwrap()).await;
+    wait_until_async("no leader is reported", async || {
+        cluster.raft(new).living_leader().await.is_none()
     })
     .await;
 }

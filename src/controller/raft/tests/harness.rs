@@ -3,7 +3,10 @@
 use std::{
     collections::BTreeMap,
     path::Path,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -30,6 +33,8 @@ pub struct Cluster {
     listeners: BTreeMap<NodeId, std::net::TcpListener>,
     pub nodes: BTreeMap<NodeId, Node>,
     pub tune: fn(&mut Config),
+    /// While set, all controllers refuse new streams of log entries. They still vote.
+    pub refuses_entries: Arc<AtomicBool>,
 }
 
 /// Configures a checkpoint and log compaction every few entries.
@@ -48,6 +53,7 @@ impl Cluster {
             listeners: BTreeMap::new(),
             nodes: BTreeMap::new(),
             tune: |_| (),
+            refuses_entries: Arc::default(),
         };
         for id in 1..=size {
             let address = cluster.reserve(id);
@@ -126,8 +132,18 @@ impl Cluster {
         let (never, closed) = (std::future::pending(), CancellationToken::new());
         let connections =
             connection::accept(listener, None, false, TIMEOUT, never, closed, stop.clone());
+        let refuses_entries = self.refuses_entries.clone();
+        let filter = axum::middleware::map_request(move |request: axum::extract::Request| {
+            let is_refused = refuses_entries.load(Ordering::Relaxed)
+                && request.uri().path().ends_with("/Append");
+            std::future::ready(if is_refused {
+                Err(axum::http::StatusCode::SERVICE_UNAVAILABLE)
+            } else {
+                Ok(request)
+            })
+        });
         let server = tonic::transport::Server::builder()
-            .add_routes(raft.peer_service())
+            .add_routes(raft.peer_service().into_axum_router().layer(filter).into())
             .serve_with_incoming(connections);
         let stopped = stop.clone();
         tokio::spawn(async move {
