@@ -144,7 +144,8 @@ def sweep(wheels: str, program: Path | None) -> Figures:
         began = time.time()
         for number in range(JOBS):
             submit(number, False)
-        wait_for("a first job on each machine", lambda: all((it.disk / "tmp/times").stat().st_mtime > began for it in machines))
+        times = [it.disk / "tmp/times" for it in machines]
+        wait_for("a first job on each machine", lambda: all(it.stat().st_mtime > began for it in times), interval=0.2)
         time.sleep(STEPS / 30)
         submit(JOBS, True)
         queue = ["drigs", "jobs", "-ojson"] if program else ["squeue", "-h", "-o", "job_id"]

@@ -46,7 +46,7 @@ class System:
 
     def measure(self, command: str, lines: int, when_idle: bool) -> float:
         if when_idle:
-            wait_for("the last job to end", lambda: self.run("squeue", "--noheader")[1] == 0)
+            wait_for("the last job to end", lambda: self.run("squeue", "--noheader")[1] == 0, interval=0.2)
         seconds, printed = self.run(*command.split())
         if printed != lines:
             sys.exit(f"`{command}` printed {printed} lines instead of {lines}")

@@ -34,7 +34,9 @@ def past_load(minute: int) -> tuple[int, int, int]:
 @unittest.skipUnless(DRIGS.exists(), f"{DRIGS} is missing (cargo build): the dashboard of a real cluster is not tested")
 class LargeCluster(unittest.TestCase):
     def setUp(self) -> None:
-        self.lab = Lab("--workers", 30, "--cpus", 16, "--gpus", "simulated:8xA100", "--lease", "10s")
+        # With the default timeouts, 30 workers on a busy machine cause one election after another.
+        env = os.environ | {"DRIGS_HEARTBEAT": "250ms", "DRIGS_ELECTION_MIN": "1500ms", "DRIGS_ELECTION_MAX": "2500ms"}
+        self.lab = Lab("--workers", 30, "--cpus", 16, "--gpus", "simulated:8xA100", "--lease", "10s", env=env)
         self.addCleanup(self.lab.close)
         self.page = browser.Browser()
         self.addCleanup(self.page.close)

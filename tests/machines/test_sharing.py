@@ -30,9 +30,12 @@ class Sharing(MachinesTest):
             a.wait_for_problem(kind, "a")
         self.assertEqual((ann.state(careful), ann.drigs("logs", careful).stdout), ("RUNNING", "loaded\n"))
 
-        # A program outside DRIGS takes the memory.
-        a.run("sh", "-c", careless.LOADERS.replace("24", "16").replace(" 4 &", " 15 &"))
-        wait_for("a second attempt without a retry", lambda: ann.json("inspect", careful)["task_list"][0]["attempt"] > 1, interval=1)
+        def loses_its_memory_to_a_program_outside_drigs():
+            a.run("sh", "-c", careless.LOADERS.replace("24", "16").replace(" 4 &", " 15 &"))
+            return ann.json("inspect", careful)["task_list"][0]["attempt"] > 1
+
+        # On a busy machine, the program's first processes can end before the last have their memory.
+        wait_for("a second attempt without a retry", loses_its_memory_to_a_program_outside_drigs)
 
     def test_jobs_have_their_limits_after_a_failed_start(self):
         a, ann = self.a, self.ann

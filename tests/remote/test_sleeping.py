@@ -164,6 +164,8 @@ class Sleeping(SleepTest):
 
 
 class Models(SleepTest):
+    options = {**SleepTest.options, "controllers": 1}
+
     def test_a_version_that_cannot_start_does_not_keep_the_last_one_asleep(self):
         flags = ["--model", "updated", "--sleep-after", "1s"]
         old = self.submit("-G", 1, *flags, *APP)

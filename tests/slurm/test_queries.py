@@ -9,6 +9,8 @@ from harness import SlurmCluster, SlurmTest
 
 
 class QueryTest(SlurmTest):
+    options = {"controllers": 1}
+
     def tearDown(self):
         self.cluster.run("scancel", "--partition=default")
         wait_for("all jobs to end", lambda: not self.lines("squeue", "-h"))
@@ -227,7 +229,7 @@ class Control(QueryTest):
 
 class UnresolvableNames(unittest.TestCase):
     def test_nodes_are_shown_by_address_and_accepted_by_either_name(self):
-        with SlurmCluster(resolvable=False) as cluster:
+        with SlurmCluster(controllers=1, resolvable=False) as cluster:
             self.assertEqual(cluster.out("sinfo", "-h", "-o", "%N"), "10.77.1.2,10.77.2.2")
             job = cluster.sbatch("--nodelist=worker-2", script="sleep 1000")
             cluster.wait_for_state(job, "RUNNING")

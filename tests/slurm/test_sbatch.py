@@ -12,6 +12,8 @@ COMMANDS = ["sacct", "salloc", "sbatch", "scancel", "scontrol", "sinfo", "squeue
 
 
 class ScriptTest(SlurmTest):
+    options = {"controllers": 1}
+
     def write(self, text, name="job.sh"):
         (self.cluster.cwd / name).write_text(f"#!/bin/bash\n{text}\n")
         return name
@@ -216,6 +218,10 @@ class Sbatch(ScriptTest):
         self.assertIn("would use 2 nodes", self.cluster.run("sbatch", "--test-only", "-n8", "--wrap", "true").stderr)
         self.assertIn("unset the largest, `BIG`", self.cluster.refused("sbatch", "--wrap", "true", env={"BIG": "\n" * 100_000}))
         self.assertEqual(self.cluster.json("status")["jobs_submitted"], submitted)
+
+
+class Failover(ScriptTest):
+    options = {"controllers": 3, "workers": 1}
 
     def test_wait_survives_the_loss_of_the_leader(self):
         script = self.write("echo up; until [ -e go ]; do sleep 0.05; done; exit 7")

@@ -62,6 +62,8 @@ class StepTest(SlurmTest):
 
 
 class InJob(StepTest):
+    options = {"controllers": 1}
+
     def test_tasks_get_ranks_and_the_environment_of_srun(self):
         script = """
             export ADDED='a b=c'; unset REMOVED; mkdir sub; cd sub; umask 027
