@@ -4,11 +4,17 @@
 command -v cargo >/dev/null || { echo "cargo is missing: install Rust 1.89 or later (https://rustup.rs)" >&2 && exit 1; }
 command -v cc >/dev/null || { echo "a C compiler is missing: apt-get install gcc" >&2 && exit 1; }
 
-# CI builds each crate once and attaches no debugger. Every codegen unit gets its own copy of the async functions that it calls,
-# so fewer units take less CPU time.
-export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_DEV_CODEGEN_UNITS=4
+# CI builds each crate once. Every codegen unit gets its own copy of the inline and async functions that it calls, so one unit takes
+# the least CPU time.
+export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1
+# For the builds of earlier releases, whose own profile has line numbers.
+export CARGO_PROFILE_DEV_DEBUG=false
 # Most integration tests wait for other processes rather than compute.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-3}
+
+# `cargo test` alone has fixed seeds. Here, the simulations also run some that follow from the commit, and the property tests use one.
+if [ -z "${DRIGS_TEST_SEED:-}" ] && commit=$(git rev-parse --verify --quiet HEAD 2>/dev/null); then DRIGS_TEST_SEED=$((16#${commit:0:8})); fi
+[ -z "${DRIGS_TEST_SEED:-}" ] || export DRIGS_TEST_SEED PROPTEST_RNG_SEED=$DRIGS_TEST_SEED
 
 # Builds, tools and job durations are kept here for all checkouts. An empty value turns the cache off.
 # Root's tests run the tools as other users, who cannot enter its home.

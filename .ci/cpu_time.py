@@ -33,8 +33,11 @@ class CpuMeter:
         (self._directory / "cgroup.procs").write_text(str(os.getpid()))
 
     def finish(self) -> float:
-        """Returns the seconds, and removes the cgroup unless a process is left in it."""
+        """Returns the seconds, and removes the cgroup. Processes that are still there move to its parent."""
         seconds = int((self._directory / "cpuacct.usage").read_text()) / 1e9
+        for pid in (self._directory / "cgroup.procs").read_text().split():
+            with contextlib.suppress(OSError):
+                (self._directory.parent / "cgroup.procs").write_text(pid)
         with contextlib.suppress(OSError):
             self._directory.rmdir()
         return seconds

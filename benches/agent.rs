@@ -14,7 +14,8 @@ use drigs::{
     model::{Array, IndexSet, JobSpec},
     worker::{clock::BootTime, process::Stat},
 };
-use test_support::{lab::member::Memory, wait::try_wait_until_async};
+use test_lab::member::Memory;
+use test_support::wait::try_wait_until_async;
 
 /// Measure the overhead of an idle and a busy worker
 #[derive(Parser, Debug)]

@@ -28,7 +28,7 @@ use drigs::{
     },
 };
 use rustix::time::{ClockId, clock_gettime};
-use test_support::lab::member::Memory;
+use test_lab::member::Memory;
 
 /// Fill a store with jobs, then load, copy and install it
 #[derive(Parser, Debug)]

@@ -28,7 +28,7 @@ use drigs::{
     model::{Array, IndexSet, JobSpec},
     rpc::client::Client,
 };
-use test_support::lab::member::Memory;
+use test_lab::member::Memory;
 use tokio::sync::Mutex;
 
 /// Measure submission and task throughput

@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::Context as _;
 use tempfile::TempDir;
-use test_support::lab::member::{Member, Memory};
+use test_lab::member::{Member, Memory};
 use test_support::{ports, wait::try_wait_until_async};
 use tonic::{
     Request, Status,

@@ -18,13 +18,11 @@ use drigs::{
 };
 use rustix::process::Signal;
 use tempfile::TempDir;
-use test_support::{
-    lab::{
-        detached::{Detached, controller},
-        member::{Member, Memory},
-    },
-    wait::try_wait_until_async,
+use test_lab::{
+    detached::{Detached, controller},
+    member::{Member, Memory},
 };
+use test_support::wait::try_wait_until_async;
 
 use super::rest::RestClient;
 

@@ -14,7 +14,7 @@ use anyhow::Context as _;
 use hyper::Method;
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use test_support::lab::member::{Member, Memory};
+use test_lab::member::{Member, Memory};
 use test_support::{ports, wait::try_wait_until_async};
 use tokio::time::timeout;
 

@@ -32,6 +32,23 @@ TESTS = {
 }
 
 
+def features(*selection: str) -> set[str]:
+    """Returns the crates that `cargo test` compiles for this part of DRIGS, each with its features."""
+    command = ["cargo", "tree", "--locked", "--edges=normal,build,dev", "--prefix=none", "--format={p} [{f}]", *selection]
+    return set(subprocess.check_output(command, cwd=ROOT, text=True).replace(" (*)", "").splitlines())
+
+
+class FeaturesTest(unittest.TestCase):
+    def test_one_crates_tests_use_the_dependencies_that_all_tests_do(self) -> None:
+        workspace = features("--workspace")
+        internal = [f"drigs-{it.parent.name}" for it in ROOT.glob("src/*/Cargo.toml")]
+        for crate in ["drigs", "core-sim", "sim-tests", "chaos-tests", *internal]:
+            with self.subTest(crate):
+                others = {it.partition(" [")[0] for it in features("-p", crate) - workspace if it.split()[0] != crate}
+                wanted = sorted(it for it in workspace if it.partition(" [")[0] in others)
+                self.assertEqual(wanted, [], "add these features to tests/features/Cargo.toml")
+
+
 class CargoTest(unittest.TestCase):
     def setUp(self) -> None:
         self.dir = Path(self.enterContext(tempfile.TemporaryDirectory()))

@@ -215,7 +215,7 @@ fn each_role_allows_exactly_its_calls() {
 
 #[test]
 fn every_call_is_denied_without_a_valid_token() {
-    let lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
+    let lab = Lab::start(&["--workers", "1"]);
     let fixture = Fixture::new(&lab);
     let assert_all_denied = |api: &Client, message: &str| {
         let all: Vec<_> = fixture.calls(api).into_iter().map(|(name, _)| name).collect();
@@ -255,7 +255,7 @@ fn every_call_is_denied_without_a_valid_token() {
 
 #[test]
 fn a_controller_that_is_behind_asks_for_a_retry_instead_of_refusing() {
-    let mut lab = Lab::start(&["--workers", "0"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "0"]);
     let job = lab.submit_as("ann", JobSpec { held: true, ..shell("held", "true") });
     let ann = token(&lab, "--user ann --role user --name ann");
     let address = lab.start_controller(4);
@@ -338,7 +338,7 @@ async fn greet(address: &str, token: &str, worker: Uuid) -> Result<(Session, Str
 
 #[test]
 fn a_worker_token_is_valid_only_for_its_own_worker() {
-    let lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
+    let lab = Lab::start(&["--workers", "1"]);
     let (fixture, address) = (Fixture::new(&lab), lab.controllers.clone());
     let join_token = token(&lab, "--role worker --name rack --uses 2");
     let workers = [1, 2, 3].map(Uuid::from_u128);

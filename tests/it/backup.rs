@@ -9,7 +9,7 @@ use crate::lab::{Lab, alive, lines, shell, text, wait_until};
 
 #[test]
 fn any_running_controller_can_be_backed_up() {
-    let mut lab = Lab::start(&["--workers", "1"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "1"]);
     for number in 0..5 {
         lab.submit(JobSpec { held: true, ..shell(&format!("job-{number}"), "true") });
     }
@@ -86,7 +86,8 @@ fn a_backup_does_not_replace_a_device_pipe_or_link() {
 
 #[test]
 fn a_restored_cluster_does_not_duplicate_running_jobs() {
-    let mut lab = Lab::start(&["--workers", "1", "--cpus", "2", "--lease", "4s"]);
+    let mut lab =
+        Lab::start(&["--controllers", "3", "--workers", "1", "--cpus", "2", "--lease", "4s"]);
     let witness = |lab: &Lab, name: &str, then: &str| {
         let file = lab.dir.path().join(name);
         (shell(name, &format!("echo $DRIGS_ATTEMPT_ID $$ >> '{}'; {then}", file.display())), file)

@@ -15,7 +15,7 @@ fn submit(lab: &Lab, flags: &str, script: &str) -> bool {
 
 #[test]
 fn a_worker_without_the_directory_fails_no_task() {
-    let mut lab = Lab::start(&["--workers", "2", "--controllers", "1", "--cpus", "2"]);
+    let mut lab = Lab::start(&["--workers", "2", "--cpus", "2"]);
     lab.wait_for_feature_level();
     // Each worker opens an output file in a directory of its own name, and only one of these exists.
     fs::create_dir(lab.dir.path().join("worker-2")).unwrap();
@@ -52,7 +52,7 @@ fn old_working_directories_make_room() {
     if !rustix::process::geteuid().is_root() {
         return test_support::skip("needs root");
     }
-    let mut lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
+    let mut lab = Lab::start(&["--workers", "1"]);
     let Some(mount) = move_worker_onto_tmpfs(&mut lab, "worker-1") else { return };
     let project = lab.dir.path().join("project");
     fs::create_dir(&project).unwrap();
@@ -80,7 +80,7 @@ fn old_working_directories_make_room() {
 
 #[test]
 fn storage_delete_frees_the_worker_also_after_its_return() {
-    let mut lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
+    let mut lab = Lab::start(&["--workers", "1"]);
     lab.wait_for_feature_level();
     let input = lab.dir.path().join("input");
     fs::write(&input, "x").unwrap();
@@ -103,8 +103,12 @@ fn storage_delete_frees_the_worker_also_after_its_return() {
 #[test]
 fn a_returning_worker_delivers_its_results() {
     let mut lab = Lab::start_with(
-        &["--workers", "1", "--controllers", "1", "--cpus", "2", "--lease", "2s"],
-        &[("DRIGS_ELECTION_MIN", "200ms"), ("DRIGS_ELECTION_MAX", "400ms")],
+        &["--workers", "1", "--cpus", "2", "--lease", "2s"],
+        &[
+            ("DRIGS_HEARTBEAT", "60ms"),
+            ("DRIGS_ELECTION_MIN", "200ms"),
+            ("DRIGS_ELECTION_MAX", "400ms"),
+        ],
     );
     lab.wait_for_feature_level();
     let [input, go] = ["input", "go"].map(|name| lab.dir.path().join(name));

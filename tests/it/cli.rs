@@ -34,7 +34,16 @@ impl User {
         let mut shared: MutexGuard<'_, Weak<Lab>> =
             LAB.lock().unwrap_or_else(PoisonError::into_inner);
         let lab = shared.upgrade().unwrap_or_else(|| {
-            Arc::new(Lab::start(&["--workers", "2", "--cpus", "8", "--lease", "4s"]))
+            Arc::new(Lab::start(&[
+                "--controllers",
+                "3",
+                "--workers",
+                "2",
+                "--cpus",
+                "8",
+                "--lease",
+                "4s",
+            ]))
         });
         *shared = Arc::downgrade(&lab);
         User {
@@ -336,7 +345,7 @@ fn script_directives_and_job_files_set_options() {
 #[test]
 fn workers_can_be_drained_resumed_and_forgotten() {
     // Use a separate cluster: concurrent tests count the shared one's workers.
-    let lab = Arc::new(Lab::start(&["--controllers", "1", "--workers", "1", "--lease", "4s"]));
+    let lab = Arc::new(Lab::start(&["--workers", "1", "--lease", "4s"]));
     let user = User { token: lab.token.clone(), lab, dir: tempfile::tempdir().unwrap() };
     let status = |name: &str| {
         let all = user.json(&["workers"]);
@@ -435,7 +444,7 @@ fn help_completions_and_the_lab() {
 
 #[test]
 fn a_lab_is_started_once_and_stopped_by_name() {
-    let mut lab = Lab::start(&["--workers", "1", "--cpus", "1"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "1", "--cpus", "1"]);
     let lab_dir = lab.lab_dir().display().to_string();
     lab.kill("controller-1");
     lab.kill("worker-1");

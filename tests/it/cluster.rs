@@ -19,7 +19,7 @@ use crate::lab::{Lab, alive, exit_code, lines, shell, signal, text, wait_for_exi
 const LEASE: Duration = Duration::from_secs(4);
 
 fn lab(workers: &str) -> Lab {
-    Lab::start(&["--workers", workers, "--lease", "4s"])
+    Lab::start(&["--controllers", "3", "--workers", workers, "--lease", "4s"])
 }
 
 /// Returns a job that appends its attempt id and pid to a file at every start, and that file.
@@ -139,7 +139,7 @@ fn an_unreachable_worker_stops_its_job_before_it_starts_elsewhere() {
 
 #[test]
 fn a_failed_leader_transfer_does_not_block_writes() {
-    let lab = Lab::start(&["--workers", "0"]);
+    let lab = Lab::start(&["--controllers", "3", "--workers", "0"]);
     let leader = lab.leader();
     let stopped = (1..=3).find(|id| *id != leader).unwrap();
     let held = |name: &str| lab.submit(JobSpec { held: true, ..shell(name, "true") });
@@ -162,7 +162,8 @@ fn a_failed_leader_transfer_does_not_block_writes() {
 
 #[test]
 fn an_outage_of_all_controllers_loses_nothing_and_touches_no_job() {
-    let mut lab = Lab::start(&["--workers", "2", "--cpus", "8", "--lease", "4s"]);
+    let mut lab =
+        Lab::start(&["--controllers", "3", "--workers", "2", "--cpus", "8", "--lease", "4s"]);
     let running: Vec<(JobId, PathBuf)> = (0..8)
         .map(|number| {
             let (spec, file) = recording_starts(&lab, &format!("running-{number}"), "sleep 600");
@@ -225,7 +226,7 @@ fn a_killed_leader_loses_no_acknowledged_submission_and_starts_none_twice() {
 
 #[test]
 fn an_unreachable_peer_is_logged_once() {
-    let lab = Lab::start(&["--workers", "1"]);
+    let lab = Lab::start(&["--controllers", "3", "--workers", "1"]);
     let leader = lab.leader();
     let unreachable = (1..=3).find(|id| *id != leader).unwrap();
     let log = || lab.log(&format!("controller-{leader}"));
@@ -346,7 +347,7 @@ impl Drop for Stopped {
 
 #[test]
 fn an_isolated_leader_reports_no_quorum_and_exits_on_sigterm() {
-    let lab = Lab::start(&["--workers", "1", "--cpus", "1", "--lease", "4s"]);
+    let lab = Lab::start(&["--controllers", "3", "--workers", "1", "--cpus", "1", "--lease", "4s"]);
     // Queue a job, so that the leader's scheduling loop also blocks on the quorum.
     let runs = lab.submit(shell("runs", "sleep 3"));
     lab.wait_for_state(runs, TaskState::Running);
@@ -382,7 +383,7 @@ fn an_isolated_leader_reports_no_quorum_and_exits_on_sigterm() {
 
 #[test]
 fn all_controllers_can_shut_down_together() {
-    let lab = Lab::start(&["--workers", "1", "--cpus", "1", "--lease", "4s"]);
+    let lab = Lab::start(&["--controllers", "3", "--workers", "1", "--cpus", "1", "--lease", "4s"]);
     let job = lab.submit(shell("runs", "sleep 1000"));
     lab.wait_for_state(job, TaskState::Running);
     let mut follower = std::process::Command::new(crate::lab::DRIGS)
@@ -409,7 +410,7 @@ fn address_of(lab: &Lab, name: &str) -> String {
 
 #[test]
 fn a_restarted_leader_serves_earlier_events() {
-    let mut lab = Lab::start(&["--workers", "0"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "0"]);
     lab.submit(JobSpec { held: true, ..shell("before", "true") });
     let leader = lab.leader();
     let follower = (1..=3).find(|id| *id != leader).unwrap();
@@ -435,7 +436,7 @@ fn a_leader_whose_process_is_gone_is_not_waited_for() {
 fn fails_over_early() -> bool {
     // The election timeout is longer than every deadline in this test.
     let env = [("DRIGS_ELECTION_MIN", "5m"), ("DRIGS_ELECTION_MAX", "10m")];
-    let mut lab = Lab::start_with(&["--workers", "0", "--lease", "1h"], &env);
+    let mut lab = Lab::start_with(&["--controllers", "3", "--workers", "0", "--lease", "1h"], &env);
     // The lab serves once a majority has the log, but both followers are needed after the kill.
     wait_until("every controller has caught up", || {
         let cluster = lab.wait(lab.client.cluster());
@@ -459,7 +460,7 @@ fn fails_over_early() -> bool {
 
 #[test]
 fn the_last_controller_reports_its_view_and_the_missing_quorum() {
-    let mut lab = Lab::start(&["--workers", "0"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "0"]);
     let run = |lab: &Lab, words: &[&str]| text(&lab.drigs(words));
     let submit = ["--deadline", "3s", "submit", "--", "true"];
     let leader = lab.leader();
@@ -522,7 +523,7 @@ fn output_is_followed_through_the_death_of_a_leader_and_of_an_agent() {
 
 #[test]
 fn status_lists_all_members_and_health_fails_without_a_leader() {
-    let lab = Lab::start(&["--workers", "0", "--lease", "4s"]);
+    let lab = Lab::start(&["--controllers", "3", "--workers", "0", "--lease", "4s"]);
     lab.submit(JobSpec { held: true, ..shell("held", "true") });
     wait_until("all members report the same version and state hash", || {
         let view = lab.wait(lab.client.cluster()).expect("a response");

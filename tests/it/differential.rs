@@ -53,7 +53,7 @@ fn programs_behave_the_same_by_hand_and_as_jobs() {
     let programs: Vec<_> =
         texts.iter().flat_map(|text| text.split("=== ").skip(1)).map(Program::parse).collect();
     assert!(programs.len() >= 40);
-    let lab = &Lab::start(&["--controllers", "1", "--workers", "1"]);
+    let lab = &Lab::start(&["--workers", "1"]);
     let venv = Command::new("python3")
         .args(["-m", "venv", "--without-pip"])
         .arg(lab.dir.path().join("venv"))

@@ -126,7 +126,7 @@ fn each_problem_of_the_machine_has_a_fix() {
 fn controllers_and_the_worker_are_checked() {
     let machine = Machine::with_t4();
     assert!(machine.check("--deadline 1s", "controllers").starts_with("exit 1\nerror"));
-    let mut lab = Lab::start(&["--workers", "1"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "1"]);
     let flags = format!("-H {} --name worker-1 --token {}", lab.controllers, lab.token);
     let shows = |name: &str, start: &str| {
         wait_until(start, || machine.check(&flags, name).starts_with(start))

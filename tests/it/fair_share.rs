@@ -48,7 +48,7 @@ fn a_user_who_just_had_all_gpus_waits_for_one_who_had_none() {
 
 #[test]
 fn standings_survive_a_failover_and_a_restart_of_all_controllers() {
-    let mut lab = Lab::start(&[]);
+    let mut lab = Lab::start(&["--controllers", "3"]);
     lab.run_ok(&["policy", "set", "fair-share"]);
     lab.run_ok(&["quota", "set", "bob", "--weight", "1000000"]);
     for user in ["ann", "bob"] {

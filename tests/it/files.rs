@@ -9,7 +9,7 @@ use crate::lab::Lab;
 /// Between submission and start, the files exist only on the controllers' disks.
 #[test]
 fn a_job_runs_in_a_copy_of_its_uploaded_files() {
-    let mut lab = Lab::start(&["--workers", "1"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "1"]);
     let project = lab.dir.path().join("project");
     fs::create_dir(&project).expect("a directory");
     fs::write(project.join("word"), "as it was\n").expect("a file");

@@ -71,7 +71,7 @@ pub fn device_probe(dir: &Path, minors: &[u32]) -> Result<String, String> {
 }
 
 fn lab() -> Lab {
-    Lab::start(&["--controllers", "1", "--workers", "1", "--fake-nvml", "--lease", "4s"])
+    Lab::start(&["--workers", "1", "--fake-nvml", "--lease", "4s"])
 }
 
 fn gpus(lab: &Lab) -> Vec<GpuView> {

@@ -83,7 +83,7 @@ pub fn wait_for_history(lab: &Lab, stopped: usize) {
 
 #[test]
 fn events_audit_records_and_cursors_survive_killing_all_controllers() {
-    let mut lab = Lab::start(&["--workers", "0"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "0"]);
     wait_for_history(&lab, 0);
     let start = read(&lab, None, 1).next;
     let job = submit_held(&lab, "first");
@@ -115,7 +115,7 @@ fn events_audit_records_and_cursors_survive_killing_all_controllers() {
 
 #[test]
 fn log_entries_that_are_applied_again_add_no_events() {
-    let mut lab = Lab::start(&["--controllers", "1", "--workers", "0"]);
+    let mut lab = Lab::start(&["--workers", "0"]);
     let start = read(&lab, None, 1).next;
     stop(&mut lab, "controller-1");
     let state = lab.lab_dir().join("controller-1/state.db").canonicalize().unwrap();
@@ -145,7 +145,7 @@ fn log_entries_that_are_applied_again_add_no_events() {
 
 #[test]
 fn a_leader_without_history_gets_it_from_the_other_controllers() {
-    let mut lab = Lab::start(&["--workers", "0"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "0"]);
     let start = read(&lab, None, 1).next;
     submit_held(&lab, "early");
     let id = lab.leader() % 3 + 1;
@@ -172,7 +172,7 @@ fn a_leader_without_history_gets_it_from_the_other_controllers() {
 
 #[test]
 fn utilization_survives_the_leader_and_a_restart() {
-    let mut lab = Lab::start(&["--workers", "1", "--fake-nvml"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "1", "--fake-nvml"]);
     let driver = lab.lab_dir().join("worker-1/nvml/state.json");
     let mut state: Value = serde_json::from_slice(&fs::read(&driver).unwrap()).unwrap();
     state["gpus"][0]["utilization"] = 90.into();
@@ -247,7 +247,7 @@ fn utilization_survives_the_leader_and_a_restart() {
 
 #[test]
 fn an_unusable_history_file_does_not_stop_a_controller() {
-    let mut lab = Lab::start(&["--controllers", "1", "--workers", "0"]);
+    let mut lab = Lab::start(&["--workers", "0"]);
     let (name, start) = ("controller-1", read(&lab, None, 1).next);
     let file = history_file(&lab, name);
     wait_for_history(&lab, 0);
@@ -284,7 +284,7 @@ fn an_unusable_history_file_does_not_stop_a_controller() {
 
 #[test]
 fn submissions_do_not_wait_for_a_locked_history_file() {
-    let lab = Lab::start(&["--controllers", "1", "--workers", "0"]);
+    let lab = Lab::start(&["--workers", "0"]);
     let count = || count_stored(&lab, "controller-1", "kind = 'SUBMITTED'");
     submit_held(&lab, "first");
     wait_until("the event is stored", || count() == 1);
@@ -303,7 +303,7 @@ fn submissions_do_not_wait_for_a_locked_history_file() {
 
 #[test]
 fn history_leaves_the_last_disk_space_to_the_raft_log() {
-    let mut lab = Lab::start(&["--controllers", "1", "--workers", "0"]);
+    let mut lab = Lab::start(&["--workers", "0"]);
     let name = "controller-1";
     stop(&mut lab, name);
     let dir = lab.lab_dir().join(name);
@@ -329,7 +329,7 @@ fn history_leaves_the_last_disk_space_to_the_raft_log() {
 
 #[test]
 fn a_cursor_from_before_a_recovery_or_restore_skips_no_event() {
-    let mut lab = Lab::start(&["--workers", "0"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "0"]);
     let count = |seen: &[String], words: [&str; 3]| {
         words.map(|word| seen.iter().filter(|line| line.contains(word)).count())
     };

@@ -163,7 +163,7 @@ fn an_entrypoint_string_runs_all_its_commands_and_a_list_never_uses_a_shell() {
 
 #[test]
 fn the_command_line_reads_utf16_and_prints_unambiguous_values() {
-    let mut lab = Lab::start(&["--workers", "1"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "1"]);
     let file = lab.dir.path().join("trace.CSV");
     let [clean, saved_by_excel] = [TRACE.into(), utf16(TRACE)].map(|bytes| {
         fs::write(&file, bytes).unwrap();

@@ -1,7 +1,7 @@
-//! The parts of `test_support` that most tests of real processes use.
+//! The parts of `test_lab` and `test_support` that most tests of real processes use.
 
+pub use test_lab::{Lab, lines, shell};
 pub use test_support::{
-    lab::{Lab, lines, shell},
     ports::reserve_address,
     process::{alive, exit_code, signal, text, wait_for_exit},
     wait::{TIMEOUT, wait_until},

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::lab::{Lab, lines, text, wait_until};
 
-const SMALL_LAB: &[&str] = &["--controllers", "1", "--workers", "1"];
+const SMALL_LAB: &[&str] = &["--workers", "1"];
 
 fn submit(lab: &Lab, flags: &[&str], script: &str) {
     let dir = lab.dir.path().to_str().unwrap();

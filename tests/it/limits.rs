@@ -7,7 +7,7 @@ use crate::lab::{Lab, shell};
 
 #[test]
 fn a_job_cannot_exceed_the_size_limit_by_any_field_or_by_an_update() {
-    let lab = Lab::start(&["--controllers", "1", "--workers", "0"]);
+    let lab = Lab::start(&["--workers", "0"]);
     let master_addr = Some("a".repeat(900_000));
     let distribution = Some(Box::new(Distribution { master_addr, ..Distribution::default() }));
     let spec = JobSpec { backend: Backend::Distributed, distribution, ..shell("a", "true") };

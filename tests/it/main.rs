@@ -33,7 +33,6 @@ mod programs;
 mod release;
 mod rest;
 mod restarts;
-mod simulation;
 mod skips;
 mod startup_errors;
 mod supervision;

@@ -35,7 +35,7 @@ fn assert_still_running(lab: &Lab, (job, pid): (JobId, u32)) {
 
 #[test]
 fn the_leader_is_replaced_without_client_errors() {
-    let mut lab = Lab::start(&["--workers", "1", "--lease", "4s"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "1", "--lease", "4s"]);
     let running = long_job(&lab, "long");
     let old = lab.leader();
     let name = format!("controller-{old}");
@@ -78,7 +78,7 @@ fn the_leader_is_replaced_without_client_errors() {
 /// All controllers in `--join` disappear in turn, and an agent restarts, so it must have persisted the new addresses.
 #[test]
 fn workers_find_the_controllers_that_took_over() {
-    let mut lab = Lab::start(&["--workers", "2", "--lease", "4s"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "2", "--lease", "4s"]);
     lab.run_ok(&["cluster", "transfer-leader", "2"]);
     let running = long_job(&lab, "long");
     for (old, new) in [("1", 4), ("3", 5)] {
@@ -107,7 +107,7 @@ fn workers_find_the_controllers_that_took_over() {
 
 #[test]
 fn unsafe_membership_changes_are_rejected_in_one_line() {
-    let mut lab = Lab::start(&["--workers", "0"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "0"]);
     lab.kill("controller-3");
     wait_until("controller 3 is unreachable", || {
         let members = view(&lab).members;
@@ -128,7 +128,8 @@ fn unsafe_membership_changes_are_rejected_in_one_line() {
 
 #[test]
 fn recovery_from_a_lost_majority_fences_the_old_members() {
-    let mut lab = Lab::start(&["--workers", "2", "--cpus", "4", "--lease", "4s"]);
+    let mut lab =
+        Lab::start(&["--controllers", "3", "--workers", "2", "--cpus", "4", "--lease", "4s"]);
     let running = [long_job(&lab, "one"), long_job(&lab, "two")];
     let held = lab.submit(drigs::model::JobSpec { held: true, ..shell("held", "true") });
     wait_until("all controllers have caught up", || {

@@ -43,7 +43,7 @@ fn wait_for_data(what: &str, pipe: &impl AsFd) {
 
 #[test]
 fn every_attempt_is_read_and_followed_wherever_it_ran() {
-    let mut lab = Lab::start(&["--workers", "2", "--controllers", "1"]);
+    let mut lab = Lab::start(&["--workers", "2"]);
     let job = RetriedJob::start(&lab, "twice");
     let follower = lab.spawn_cli(&["logs", "-f", &job.id]);
     wait_for_data("the first attempt is followed", follower.stdout.as_ref().expect("a pipe"));
@@ -80,7 +80,7 @@ fn every_attempt_is_read_and_followed_wherever_it_ran() {
 
 #[test]
 fn output_survives_the_cancellation_of_the_next_attempt() {
-    let lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
+    let lab = Lab::start(&["--workers", "1"]);
     let job = RetriedJob::start(&lab, "cancelled");
     job.fail_and_wait(&lab);
     lab.run_ok(&["cancel", &job.id]);

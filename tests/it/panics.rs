@@ -12,7 +12,7 @@ const CONTROLLERS: [&str; 3] = ["controller-1", "controller-2", "controller-3"];
 /// Starts a lab with a running job and a held one, and submits the job on which `stage` panics. Returns the lab, a controller that
 /// logged the panic, and the entry's index. All controllers are stopped.
 fn poisoned(stage: &str) -> (Lab, &'static str, String) {
-    let flags = ["--workers", "1", "--cpus", "2"];
+    let flags = ["--controllers", "3", "--workers", "1", "--cpus", "2"];
     let mut lab = Lab::start_with(&flags, &[("DRIGS_PLANTED_PANIC", stage)]);
     let script = format!("echo $$ >> '{}'; sleep 600", lab.dir.path().join("starts").display());
     lab.wait_for_state(lab.submit(shell("runs", &script)), TaskState::Running);

@@ -31,7 +31,7 @@ impl Project {
     }
 
     fn with_workers(count: &str, env: &[(&str, &str)]) -> Project {
-        let lab = Lab::start_with(&["--controllers", "1", "--workers", count], env);
+        let lab = Lab::start_with(&["--workers", count], env);
         lab.wait_for_feature_level();
         fs::set_permissions(lab.dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let dir = lab.dir.path().join("my project");

@@ -37,7 +37,8 @@ use drigs::api::{Api as _, ApiError, Consistency};
 use drigs::state::FEATURE_LEVEL;
 use serde_json::Value;
 use tempfile::TempDir;
-use test_support::{lab::program, root};
+use test_lab::program;
+use test_support::root;
 
 use crate::lab::{Lab, reserve_address, text, wait_until};
 

@@ -96,7 +96,7 @@ fn submission(name: &str, entrypoint: &str) -> String {
 
 #[test]
 fn a_job_runs_through_the_legacy_routes() {
-    let lab = Lab::start(&["--workers", "1"]);
+    let lab = Lab::start(&["--controllers", "3", "--workers", "1"]);
     let leader = lab.leader();
     let follower = (1..=3).find(|id| *id != leader).expect("a follower exists");
 
@@ -135,7 +135,7 @@ fn a_job_runs_through_the_legacy_routes() {
 
 #[test]
 fn a_returned_spec_can_be_resubmitted_idempotently() {
-    let lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
+    let lab = Lab::start(&["--workers", "1"]);
     let yaml = "name: count\narray: 0-3%2\nexecution: {entrypoint: [sh, -c, 'echo $DRIGS_TASK_ID']}\nretry: 2\n";
     let first = call(&lab, 1, "POST", "/v1/jobs", yaml);
     assert_eq!((first.status, &first.json()["tasks"]), (201, &json!(4)));
@@ -156,7 +156,7 @@ fn a_returned_spec_can_be_resubmitted_idempotently() {
 
 #[test]
 fn lists_support_pagination_and_etags() {
-    let lab = Lab::start(&["--workers", "0", "--controllers", "1"]);
+    let lab = Lab::start(&["--workers", "0"]);
     for _ in 0..5 {
         lab.run_ok(&["submit", "--hold", "--", "true"]);
     }
@@ -180,7 +180,7 @@ fn lists_support_pagination_and_etags() {
 
 #[test]
 fn events_and_usage_are_served_by_every_controller() {
-    let lab = Lab::start(&["--workers", "1"]);
+    let lab = Lab::start(&["--controllers", "3", "--workers", "1"]);
     lab.wait_for_feature_level();
     wait_for_history(&lab, 0);
     lab.run_ok(&["submit", "-G", "1", "-J", "told", "--", "true"]);
@@ -217,7 +217,7 @@ fn events_and_usage_are_served_by_every_controller() {
 
 #[test]
 fn metrics_and_the_idle_gpu_rule_are_served() {
-    let lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
+    let lab = Lab::start(&["--workers", "1"]);
     let put = |body| call(&lab, 1, "PUT", "/v1/queues/default", body);
     let rule = json!({ "warning": null, "timeout": "3600s" });
     assert_eq!(put(r#"{"idle_gpu_timeout": 3600}"#).json()["idle_gpus"], rule);
@@ -237,7 +237,7 @@ fn metrics_and_the_idle_gpu_rule_are_served() {
 
 #[test]
 fn errors_have_a_one_line_detail() {
-    let lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
+    let lab = Lab::start(&["--workers", "1"]);
     let requests = [
         ("GET", "/v1/jobs/7", ""),
         ("GET", "/v1/jobs/seven", ""),
@@ -312,7 +312,7 @@ fn errors_have_a_one_line_detail() {
 
 #[test]
 fn a_workers_condition_is_the_standard_name_of_its_state() {
-    let mut lab = Lab::start(&["--workers", "1", "--controllers", "1", "--lease", "4s"]);
+    let mut lab = Lab::start(&["--workers", "1", "--lease", "4s"]);
     let worker = |lab: &Lab| call(lab, 1, "GET", "/v1/workers", "").json()[0].clone();
     assert_eq!(worker(&lab)["condition"], "READY");
     lab.kill("worker-1");
@@ -322,7 +322,7 @@ fn a_workers_condition_is_the_standard_name_of_its_state() {
 
 #[test]
 fn a_queue_update_keeps_omitted_fields() {
-    let lab = Lab::start(&["--workers", "0", "--controllers", "1"]);
+    let lab = Lab::start(&["--workers", "0"]);
     let put = |body: &str| call(&lab, 1, "PUT", "/v1/queues/lab", body).json();
     let all = json!({
         "priority": 3, "weight": 2, "max_gpus": 8, "guaranteed_gpus": 4, "open": false, "users": ["ann"],
@@ -339,7 +339,7 @@ fn a_queue_update_keeps_omitted_fields() {
 
 #[test]
 fn queue_limits_and_job_settings_can_be_changed() {
-    let lab = Lab::start(&["--workers", "0", "--controllers", "1"]);
+    let lab = Lab::start(&["--workers", "0"]);
     let send = |method, path, body: Value| call(&lab, 1, method, path, &body.to_string());
     send("PUT", "/v1/queues/lab", json!({"limits": {"max_time": "2h", "max_priority": 5}}));
     let queue =
@@ -373,7 +373,7 @@ fn check(actual: &str, expected: Expect) {
 
 #[test]
 fn roles_apply_to_http_requests() {
-    let lab = Lab::start(&["--workers", "0", "--controllers", "1"]);
+    let lab = Lab::start(&["--workers", "0"]);
     let others = lab.submit(shell("others", "true"));
     let (cancel, new) = (format!("/v1/jobs/{others}/cancel"), submission("new", "true"));
     let [viewer, user] =
@@ -402,7 +402,7 @@ fn roles_apply_to_http_requests() {
 
 #[test]
 fn every_route_needs_a_token() {
-    let lab = Lab::start(&["--workers", "0", "--controllers", "1"]);
+    let lab = Lab::start(&["--workers", "0"]);
     let description = call_with(&lab, 1, "GET", "/openapi.json", "", &[]).json();
     let paths = description["paths"].as_object().expect("an object of paths");
     assert!(paths.len() > 15);
@@ -471,7 +471,7 @@ fn read_events(lab: &Lab, controller: u64, path: &str, is_done: impl Fn(&str) ->
 
 #[test]
 fn long_polls_do_not_block_other_requests() {
-    let lab = Lab::start(&["--workers", "0", "--controllers", "1"]);
+    let lab = Lab::start(&["--workers", "0"]);
     lab.run_ok(&["submit", "--hold", "--", "true"]);
     let waits = |_| EventStream::new(&lab, 1, &lab.token, "/v1/jobs/1/wait?timeout=60");
     let waiting: Vec<EventStream> = (0..600).map(waits).collect();
@@ -481,7 +481,7 @@ fn long_polls_do_not_block_other_requests() {
 
 #[test]
 fn revoking_a_token_closes_its_streams() {
-    let lab = Lab::start(&["--workers", "1"]);
+    let lab = Lab::start(&["--controllers", "3", "--workers", "1"]);
     let job = lab.submit(shell("talks", "echo one; sleep 600"));
     let held = lab.submit(JobSpec { held: true, ..shell("held", "true") });
     lab.wait_for_state(job, TaskState::Running);
@@ -523,7 +523,7 @@ fn revoking_a_token_closes_its_streams() {
 
 #[test]
 fn event_streams_deliver_log_lines_and_leader_changes() {
-    let mut lab = Lab::start(&["--workers", "1"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "1"]);
     let job = lab.run_ok(&[
         "submit",
         "--parsable",

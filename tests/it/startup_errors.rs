@@ -165,7 +165,7 @@ fn a_forming_cluster_names_its_missing_members() {
 
 #[test]
 fn a_data_directory_belongs_to_one_process_one_node_and_one_cluster() {
-    let mut lab = Lab::start(&["--workers", "1", "--cpus", "2"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "1", "--cpus", "2"]);
     let words: Vec<String> = lab.command("controller-1");
     let peers = words[words.iter().position(|it| it == "--peers").unwrap() + 1].clone();
     let dir = lab.lab_dir().join("controller-1");
@@ -191,7 +191,7 @@ fn a_data_directory_belongs_to_one_process_one_node_and_one_cluster() {
     lab.restart("controller-1");
 
     // A worker of another cluster is rejected.
-    let other = Lab::start(&["--workers", "1", "--controllers", "1"]);
+    let other = Lab::start(&["--workers", "1"]);
     let other_dir = other.lab_dir().join("worker-1");
     wait_until("the worker has stored its cluster id", || {
         let identity = fs::read_to_string(other_dir.join("worker.json")).unwrap();
@@ -247,7 +247,7 @@ fn move_identity(from: &Path, to: &Path) {
 
 #[test]
 fn a_second_agent_with_the_same_identity_is_rejected() {
-    let mut lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
+    let mut lab = Lab::start(&["--workers", "1"]);
     let copy = lab.dir.path().join("copy");
     fs::create_dir(&copy).unwrap();
     let original = lab.lab_dir().join("worker-1");
@@ -277,7 +277,7 @@ fn a_second_agent_with_the_same_identity_is_rejected() {
 #[test]
 fn a_corrupt_database_stops_only_its_controller() {
     for (file, name) in [("log.db", "log.db"), ("state", "")] {
-        let mut lab = Lab::start(&["--workers", "1", "--cpus", "2"]);
+        let mut lab = Lab::start(&["--controllers", "3", "--workers", "1", "--cpus", "2"]);
         let before = lab.submit(shell("before", "true"));
         lab.wait_for_state(before, TaskState::Completed);
         lab.kill("controller-3");
@@ -316,7 +316,7 @@ fn a_controller_exits_on_a_full_disk_and_recovers_with_free_space() {
     if !rustix::process::geteuid().is_root() {
         return test_support::skip("needs root");
     }
-    let mut lab = Lab::start(&["--workers", "1", "--cpus", "2"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "1", "--cpus", "2"]);
     let victim = format!("controller-{}", lab.leader());
     lab.kill(&victim);
     let dir = lab.lab_dir().join(&victim);
@@ -389,7 +389,7 @@ fn jobs_avoid_a_worker_while_its_disk_is_full() {
 /// A worker follows a new leader only after persisting its term. While that write fails, the worker and its jobs keep running.
 #[test]
 fn a_worker_waits_until_it_can_persist_the_new_leader() {
-    let mut lab = Lab::start(&["--workers", "1", "--cpus", "2"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "1", "--cpus", "2"]);
     let (agent, log) = (lab.pid("worker-1"), lab.lab_dir().join("worker-1.log"));
     let go = lab.dir.path().join("go");
     let script = format!("until [ -e '{}' ]; do sleep 0.01; done", go.display());
@@ -440,7 +440,7 @@ pub fn move_worker_onto_tmpfs(lab: &mut Lab, name: &str) -> Option<Mount> {
 
 #[test]
 fn a_worker_with_clock_skew_is_ready_with_a_warning() {
-    let lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
+    let lab = Lab::start(&["--workers", "1"]);
     let address = lab.controllers.clone();
     let token = lab.token.clone();
     let hour = 3_600_000;
@@ -501,7 +501,7 @@ fn find(dir: &Path, part: &str) -> std::path::PathBuf {
 
 #[test]
 fn a_new_worker_takes_over_no_jobs_of_another() {
-    let mut lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
+    let mut lab = Lab::start(&["--workers", "1"]);
     let pid_file = lab.dir.path().join("pid");
     let job =
         lab.submit(shell("long", &format!("echo $$ > {}; exec sleep 1000", pid_file.display())));

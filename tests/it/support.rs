@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use test_support::{lab, ports, wait::try_wait_until};
+use test_support::{ports, wait::try_wait_until};
 use tokio::net::TcpSocket;
 
 use crate::lab::DRIGS;
@@ -30,5 +30,5 @@ fn a_timeout_names_the_condition() {
 
 #[test]
 fn the_lab_runs_the_program_that_was_built_with_the_tests() {
-    assert_eq!(fs::canonicalize(lab::program()).unwrap(), fs::canonicalize(DRIGS).unwrap());
+    assert_eq!(fs::canonicalize(test_lab::program()).unwrap(), fs::canonicalize(DRIGS).unwrap());
 }

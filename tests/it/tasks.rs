@@ -94,7 +94,7 @@ impl Shell<'_> {
 
 #[test]
 fn a_newcomers_tasks_are_one_command_each() {
-    let lab = Lab::start(&[]);
+    let lab = Lab::start(&["--controllers", "3"]);
     let shell = Shell { lab: &lab, dir: tempfile::tempdir().expect("a temporary directory") };
     let write =
         |name, text| fs::write(shell.dir.path().join(name), text).expect("the file is writable");

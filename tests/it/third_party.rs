@@ -57,7 +57,7 @@ fn is_time(word: &str) -> bool {
 #[test]
 fn the_published_client_works_while_the_leader_dies() {
     let Some(client) = tool("drigs") else { return };
-    let mut lab = Lab::start(&["--workers", "1", "--gpus", "simulated:1xT4"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "1", "--gpus", "simulated:1xT4"]);
     let leader = lab.leader();
     let follower = (1..=3).find(|id| *id != leader).expect("a follower exists");
     let spec = "name: train\nresources: {gpus: 1, gpu_memory: 8GB, cpus: 1}\nexecution: {entrypoint: [sleep, '600']}\n";
@@ -137,7 +137,7 @@ fn the_published_client_works_while_the_leader_dies() {
 #[test]
 fn a_legacy_agent_is_listed_and_gets_no_jobs() {
     let Some(client) = tool("drigs") else { return };
-    let lab = Lab::start(&["--workers", "0", "--controllers", "1"]);
+    let lab = Lab::start(&["--workers", "0"]);
     let url = format!("http://{}", lab.flag("controller-1", "--http"));
     let mut agent = Command::new(&client)
         .args(["worker", "agent", "--worker-id", "kaggle-1", "--no-gpu", "--controller-url", &url])
@@ -160,7 +160,7 @@ fn a_legacy_agent_is_listed_and_gets_no_jobs() {
 #[test]
 fn the_http_api_conforms_to_its_openapi_description() {
     let Some(schemathesis) = tool("schemathesis") else { return };
-    let lab = Lab::start(&["--workers", "1", "--controllers", "1"]);
+    let lab = Lab::start(&["--workers", "1"]);
     lab.run_ok(&["submit", "--", "echo", "printed"]);
     lab.wait_for_state(JobId(1), TaskState::Completed);
     let url = format!("http://{}/openapi.json", lab.flag("controller-1", "--http"));

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::lab::{Lab, lines, text, wait_until};
 
-const SMALL_LAB: &[&str] = &["--controllers", "1", "--workers", "1"];
+const SMALL_LAB: &[&str] = &["--workers", "1"];
 
 /// Runs `drigs` with the words of `line`, which must succeed.
 #[track_caller]
@@ -121,7 +121,7 @@ fn queues_and_updates_shorten_time_limits() {
 
 #[test]
 fn a_waiting_job_can_be_corrected() {
-    let lab = Lab::start(&["--controllers", "1", "--workers", "3"]);
+    let lab = Lab::start(&["--workers", "3"]);
     run(&lab, "queue-set night --workers worker-[2-3]");
     submit(&lab, "--hold", &["true"]);
     lab.wait_for_state(submit(&lab, "", &["true"]), TaskState::Completed);

@@ -209,8 +209,10 @@ fn wait_for_same_state(lab: &Lab) {
 fn every_unauthorized_or_malformed_request_is_rejected() {
     // The requests load the machine, and many of them need the leader to stay the same.
     let env = [("DRIGS_ELECTION_MIN", "10s"), ("DRIGS_ELECTION_MAX", "15s")];
-    let lab =
-        Lab::start_with(&["--workers", "1", "--gpus", "simulated:1xT4", "--lease", "1m"], &env);
+    let lab = Lab::start_with(
+        &["--controllers", "3", "--workers", "1", "--gpus", "simulated:1xT4", "--lease", "1m"],
+        &env,
+    );
     let fixture = Fixture::new(&lab);
     // A follower accepts a revoked token until it has applied the revocation.
     wait_for_same_state(&lab);
@@ -259,7 +261,7 @@ fn every_unauthorized_or_malformed_request_is_rejected() {
 #[test]
 fn rate_limited_callers_get_a_retry_delay() {
     let env = [("DRIGS_CALLS_PER_SECOND", "1")];
-    let lab = Lab::start_with(&["--workers", "0", "--controllers", "1"], &env);
+    let lab = Lab::start_with(&["--workers", "0"], &env);
     let (ann, bob) = (token(&lab, "--user ann --name ann"), token(&lab, "--user bob --name bob"));
     let http = lab.flag("controller-1", "--http").parse().unwrap();
     let list_queues = |token: &str| {

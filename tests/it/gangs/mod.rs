@@ -159,7 +159,7 @@ fn a_lost_machine_moves_the_gang() {
 
 #[test]
 fn a_gang_survives_leader_failover() {
-    let mut lab = Lab::start(&["--workers", "2"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "2"]);
     let release = lab.dir.path().join("release");
     let wait = format!("while not os.path.exists('{}'): time.sleep(0.05)", release.display());
     let (spec, file) = gang(&lab, &wait);

@@ -34,7 +34,7 @@ fn training(lab: &Lab, epochs: &str, checkpoint: &Path) -> Option<JobSpec> {
 
 #[test]
 fn training_survives_the_loss_of_a_leader_a_rank_and_a_worker() {
-    let mut lab = Lab::start(&["--workers", "3", "--lease", "10s"]);
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "3", "--lease", "10s"]);
     let checkpoint = lab.dir.path().join("model.pt");
     let Some(mut spec) = training(&lab, "3000", &checkpoint) else { return };
     spec.retry.max = 1;

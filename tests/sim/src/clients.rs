@@ -8,13 +8,13 @@ use std::{
     time::Duration,
 };
 
-use drigs::{
+use drigs_client::{
     api::{
         Api as _, ApiError, Consistency, ErrorKind, JobAction, JobFilter, SubmitRequest, TargetRef,
     },
-    model::{IdempotencyKey, JobId, JobSpec, UserName},
     rpc::client::{Client, ClientConfig},
 };
+use drigs_core::model::{IdempotencyKey, JobId, JobSpec, UserName};
 use tokio::time::sleep;
 
 use crate::grpc;

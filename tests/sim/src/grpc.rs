@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use drigs::rpc::connector::{Connector, GrpcChannel, Simulated, TransportError};
+use drigs_client::rpc::connector::{Connector, GrpcChannel, Simulated, TransportError};
 use futures::future::BoxFuture;
 use http_body::{Body as _, Frame};
 use http_body_util::BodyExt as _;

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use drigs::raft::NodeId;
+use drigs_controller::raft::NodeId;
 
 use crate::disk::Fault;
 use crate::interposed;

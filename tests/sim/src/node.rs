@@ -10,13 +10,14 @@ use std::{
     time::Duration,
 };
 
-use drigs::{
-    blocking::BlockingExecutor,
-    controller::{ControllerServices, lease::Lease},
-    model::{Millis, Timestamp},
-    raft::{Clock, Config, NodeId, Raft},
-};
 use drigs_controller::machines::Autopilot;
+use drigs_controller::{
+    ControllerServices,
+    blocking::BlockingExecutor,
+    raft::{Clock, Config, NodeId, Raft},
+    workers::lease::Lease,
+};
+use drigs_core::model::{Millis, Timestamp};
 use tokio::{
     runtime::{Builder, Runtime},
     time::Instant,

@@ -5,10 +5,8 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use drigs::{
-    model::{JobId, Timestamp},
-    raft::{NodeId, Raft},
-};
+use drigs_controller::raft::{NodeId, Raft};
+use drigs_core::model::{JobId, Timestamp};
 
 use crate::journal::Journal;
 use crate::node::EPOCH_MS;

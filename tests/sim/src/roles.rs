@@ -6,7 +6,7 @@ mod agent;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use drigs::raft::{Member, NodeId, Status};
+use drigs_controller::raft::{Member, NodeId, Status};
 use uuid::Uuid;
 
 use self::agent::Agent;

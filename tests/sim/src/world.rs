@@ -10,7 +10,8 @@ use std::{
     time::Duration,
 };
 
-use drigs::{model::Millis, raft::NodeId, state::FEATURE_LEVEL};
+use drigs_controller::raft::NodeId;
+use drigs_core::{level::FEATURE_LEVEL, model::Millis};
 use tokio::{
     runtime::{Builder, Runtime},
     time::Instant,
@@ -498,7 +499,10 @@ fn restore(id: NodeId, power_cut: bool) {
 }
 
 impl Machine {
-    pub fn inspect<T>(&self, inspect: impl FnOnce(&drigs::raft::Raft) -> T) -> Option<T> {
+    pub fn inspect<T>(
+        &self,
+        inspect: impl FnOnce(&drigs_controller::raft::Raft) -> T,
+    ) -> Option<T> {
         self.node.as_ref()?.inspect(inspect)
     }
 

@@ -15,10 +15,16 @@ fn simulation(args: &[&str]) -> (bool, String) {
 /// Set `DRIGS_SEEDS=1000` to run more seeds.
 #[test]
 fn invariants_hold_for_every_seed() {
-    let seeds = env::var("DRIGS_SEEDS").unwrap_or_else(|_| String::from("60"));
-    let last: u64 = seeds.rsplit('.').next().and_then(|it| it.parse().ok()).unwrap_or(60);
-    let (passed, printed) = simulation(&["many", "1", &last.to_string()]);
-    assert!(passed && printed.contains(&format!("{last} seeds, 0 failed")), "{printed}");
+    let seeds = env::var("DRIGS_SEEDS").unwrap_or_default();
+    let last: u64 = seeds.rsplit('.').next().and_then(|it| it.parse().ok()).unwrap_or(20);
+    for seeds in [1..last + 1, test_support::added_seeds(10)].iter().filter(|it| !it.is_empty()) {
+        let (passed, printed) =
+            simulation(&["many", &seeds.start.to_string(), &(seeds.end - 1).to_string()]);
+        assert!(
+            passed && printed.contains(&format!("{} seeds, 0 failed", seeds.end - seeds.start)),
+            "{printed}"
+        );
+    }
 }
 
 /// Regression: a rollback journal outlived its database in a power cut, and was rolled back into the next received snapshot.
@@ -50,8 +56,9 @@ fn automatic_roles_converge() {
 
 #[test]
 fn runs_are_deterministic() {
-    let (passed, printed) = simulation(&["replay", "--seeds", "12"]);
-    assert!(passed && printed.contains("12 seeds, 0 failed"), "{printed}");
+    let seeds = if test_support::is_extended() { "12" } else { "4" };
+    let (passed, printed) = simulation(&["replay", "--seeds", seeds]);
+    assert!(passed && printed.contains(&format!("{seeds} seeds, 0 failed")), "{printed}");
 }
 
 /// Covers bugs that early seeds find. `simulation plants` checks all of them.

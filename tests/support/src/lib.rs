@@ -1,12 +1,10 @@
 //! Shared code for all tests and benchmarks in the workspace.
 
-#[cfg(feature = "lab")]
-pub mod lab;
 pub mod ports;
 pub mod process;
 pub mod wait;
 
-use std::{env, fs::File, io::Write as _, path::Path};
+use std::{env, fs::File, io::Write as _, ops::Range, path::Path};
 
 /// Returns the top directory of the repository.
 pub fn root() -> &'static Path {
@@ -32,6 +30,14 @@ pub fn skip(reason: &str) {
         log.and_then(|mut log| log.write_all(format!("{test}\t{reason}\n").as_bytes()))
             .expect("DRIGS_SKIP_LOG names a writable file");
     }
+}
+
+/// Returns `count` seeds that a sweep runs after its fixed ones: none, unless `DRIGS_TEST_SEED` names the first. CI derives that
+/// variable from the commit's hash, so that each commit tries new cases.
+pub fn added_seeds(count: u64) -> Range<u64> {
+    let Ok(first) = env::var("DRIGS_TEST_SEED") else { return 0..0 };
+    let first: u64 = first.parse().expect("DRIGS_TEST_SEED is a whole number");
+    first..first + count
 }
 
 /// Returns whether long sweeps run at their full size. `.ci/extended` requests this with `DRIGS_TEST_EXTENDED=1`.

@@ -10,6 +10,8 @@ use anyhow::ensure;
 pub const TIMEOUT: Duration = Duration::from_secs(180);
 /// Also the resolution of the benchmarks that measure a wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// A blocking condition often starts a program, so its interval grows up to this during a long wait.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Polls `condition` until it holds.
 ///
@@ -23,7 +25,6 @@ pub fn wait_until(what: &str, condition: impl FnMut() -> bool) {
 }
 
 /// The async form of [`wait_until`].
-#[cfg(feature = "tokio")]
 pub async fn wait_until_async(what: &str, condition: impl AsyncFnMut() -> bool) {
     if let Err(error) = try_wait_until_async(what, TIMEOUT, condition).await {
         panic!("{error}");
@@ -42,7 +43,7 @@ pub fn try_wait_until(
     let began = Instant::now();
     while !condition() {
         check_timeout(what, began, timeout)?;
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep((began.elapsed() / 10).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL));
     }
     Ok(())
 }
@@ -51,7 +52,6 @@ pub fn try_wait_until(
 ///
 /// # Errors
 /// If `condition` is still false after `timeout`.
-#[cfg(feature = "tokio")]
 pub async fn try_wait_until_async(
     what: &str,
     timeout: Duration,

@@ -6,8 +6,8 @@ use std::{
     time::Duration,
 };
 
-use drigs::{model::Bytes, state::FEATURE_LEVEL};
 use drigs_client::api::machines::{MachineHealth, MachineOrders, MachineReport};
+use drigs_core::{level::FEATURE_LEVEL, model::Bytes};
 use uuid::Uuid;
 
 use crate::network::HostId;

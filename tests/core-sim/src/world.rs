@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use drigs::controller::lease::Lease;
-use drigs::model::Millis;
+use drigs_controller::workers::lease::Lease;
+use drigs_core::model::Millis;
 
 use super::clients::Clients;
 use super::cluster::{Controller, Log};

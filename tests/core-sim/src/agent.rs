@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use drigs::model::{
+use drigs_core::model::{
     Assignment, Assignments, AttemptId, AttemptReport, EndReason, Ending, GpuHealth, Millis, Phase,
     RenewalReport, StopReason, Timestamp,
 };
-use drigs::worker::reconcile::{Action, Capacity, Local, StopCause, reconcile};
+use drigs_worker::agent::reconcile::{Action, Capacity, Local, StopCause, reconcile};
 
 use super::failover::FailoverEvent;
 use super::machine::Process;

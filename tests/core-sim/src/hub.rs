@@ -1,8 +1,8 @@
 //! The controller side of worker sessions.
 
-use drigs::controller::reconcile;
-use drigs::model::{AssignmentStamp, Assignments, AttemptReport, Phase};
-use drigs::state::{Command, Event, Outcome};
+use drigs_controller::leadership::reconcile;
+use drigs_core::model::{AssignmentStamp, Assignments, AttemptReport, Phase};
+use drigs_core::state::{Command, Event, Outcome};
 
 use super::cluster::{Origin, Session};
 use super::messages::{Down, Up};
@@ -45,7 +45,7 @@ impl World {
         number: usize,
         uuid: &uuid::Uuid,
         mut owed: Vec<AttemptReport>,
-        epoch: drigs::model::Epoch,
+        epoch: drigs_core::model::Epoch,
     ) -> Vec<Command> {
         if self.has(Plant::OwedEndsAreDropped) {
             owed.clear();
@@ -89,7 +89,7 @@ impl World {
         session: usize,
         report: u64,
         mut attempts: Vec<AttemptReport>,
-        gpus: Option<Vec<drigs::model::Gpu>>,
+        gpus: Option<Vec<drigs_core::model::Gpu>>,
     ) {
         let Some(entry) = self.controllers[number].sessions.get(&session) else { return };
         let worker = entry.worker;
@@ -132,7 +132,7 @@ impl World {
     fn corrupt_reports(
         &mut self,
         number: usize,
-        epoch: drigs::model::Epoch,
+        epoch: drigs_core::model::Epoch,
         attempts: &mut [AttemptReport],
     ) {
         if self.has(Plant::ReportsUnderThePresentEpoch) {
@@ -190,6 +190,6 @@ impl World {
     }
 }
 
-fn lead_has_end(lead: &super::cluster::Leadership, attempt: drigs::model::AttemptId) -> bool {
+fn lead_has_end(lead: &super::cluster::Leadership, attempt: drigs_core::model::AttemptId) -> bool {
     lead.ends_in_flight.contains(&attempt)
 }

@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use drigs::model::{
+use drigs_core::model::{
     AssignmentStamp, AttemptId, AttemptReport, Backend, Bytes, Capabilities, EndReason, Ending,
     Epoch, Gpu, GpuHealth, LostAfter, MilliCpus, Millis, Phase, RenewalGrant, Slice, Timestamp,
 };
-use drigs::state::RegisterWorker;
+use drigs_core::state::RegisterWorker;
 use uuid::Uuid;
 
 use super::agent::Agent;

@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use drigs::controller::failover::{Fences, Renewals};
-use drigs::controller::lease::Leases;
-use drigs::controller::reconcile::{self, Limits};
-use drigs::model::{AttemptId, LostAfter, Timestamp, WorkerId};
-use drigs::scheduler::{Planner, View};
-use drigs::state::{Batch, Command, Outcome, State};
+use drigs_controller::leadership::reconcile::{self, Limits};
+use drigs_controller::workers::failover::{Fences, Renewals};
+use drigs_controller::workers::lease::Leases;
+use drigs_core::model::{AttemptId, LostAfter, Timestamp, WorkerId};
+use drigs_core::scheduler::{Planner, View};
+use drigs_core::state::{Batch, Command, Outcome, State};
 
 use super::clock::Clock;
 use super::messages::Down;

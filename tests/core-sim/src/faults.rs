@@ -1,6 +1,6 @@
 //! Random fault injection and repair.
 
-use drigs::model::{LostAfter, Millis};
+use drigs_core::model::{LostAfter, Millis};
 
 use super::cluster::Controller;
 use super::planted::Plant;

@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::{
+use test_support::{
     process::{alive, argv},
     wait::{TIMEOUT, try_wait_until_async},
 };

@@ -3,11 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use drigs::model::{
+use drigs_core::model::{
     AttemptId, Bytes, DependencyKind, EndReason, Ending, Epoch, IndexSet, JobId, JobSpec,
     LostAfter, MilliCpus, Phase, StopReason, TaskId, TaskState, WorkerId,
 };
-use drigs::state::{Batch, Change, Changes, Command, Event, Outcome, State, SubmitJob, Target};
+use drigs_core::state::{
+    Batch, Change, Changes, Command, Event, Outcome, State, SubmitJob, Target,
+};
 
 use super::machine::{EndKind, Process};
 use super::world::World;
@@ -438,7 +440,7 @@ impl World {
         let spec = self.oracle.truth.jobs.get(&attempt.task.job).map(|job| job.spec.lost_after);
         match spec.flatten() {
             Some(requested) => self.lease.effective(requested),
-            None => self.lease.effective(LostAfter::After(drigs::model::Millis(0))),
+            None => self.lease.effective(LostAfter::After(drigs_core::model::Millis(0))),
         }
     }
 

@@ -2,11 +2,11 @@
 
 use std::{borrow::Borrow, collections::BTreeMap};
 
-use drigs::model::{
+use drigs_core::model::{
     IdempotencyKey, Job, JobId, PastUsage, Queue, QueueName, ShareKey, Task, TaskId, Worker,
     WorkerId,
 };
-use drigs::state::{Change, Counters, KeyUse, State, Table};
+use drigs_core::state::{Change, Counters, KeyUse, State, Table};
 
 #[derive(Clone, Debug, Default)]
 pub struct Store {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use drigs::model::AttemptId;
+use drigs_core::model::AttemptId;
 
 use super::planted::Plant;
 use super::sweep::{self, Coverage};
@@ -56,7 +56,9 @@ fn no_two_attempts_of_a_task_execute_at_once() {
     let default = if test_support::is_extended() { 1..5001 } else { 1..31 };
     let mut coverage: Coverage = BTreeMap::new();
     let mut failed = Vec::new();
-    for seed in sweep::seeds().unwrap_or(default) {
+    for seed in
+        sweep::seeds().unwrap_or(default).chain(test_support::added_seeds(super::ADDED_SEEDS))
+    {
         match outcome(seed, None) {
             Ok(once) => sweep::add(&mut coverage, once),
             Err(why) => failed.push(format!("DRIGS_SEED={seed}: {why}")),

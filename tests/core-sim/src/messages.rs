@@ -1,7 +1,7 @@
 //! Messages between workers and controllers: those of `rpc::session` without the informational fields.
 
-use drigs::model::{Assignments, AttemptReport, Gpu, RenewalReport};
-use drigs::state::RegisterWorker;
+use drigs_core::model::{Assignments, AttemptReport, Gpu, RenewalReport};
+use drigs_core::state::RegisterWorker;
 
 #[derive(Clone, Debug)]
 pub enum Up {

@@ -12,7 +12,7 @@ use anyhow::{Context as _, ensure};
 use serde::Deserialize;
 
 use super::member::Member;
-use crate::{ports::reserve_address, process::text};
+use test_support::{ports::reserve_address, process::text};
 
 /// A running lab. Dropping it stops its processes and jobs.
 #[derive(Debug)]

@@ -3,6 +3,8 @@
 //!
 //! `DRIGS_SEEDS=1..1000` runs more seeds. `DRIGS_SEED=17` runs one and prints its trace (with `--nocapture`).
 
+#![cfg(test)]
+
 mod agent;
 mod clients;
 mod clock;
@@ -76,6 +78,8 @@ const REQUIRED_COVERAGE: &[&str] = &[
 const SEEDS: Range<u64> = 1..101;
 /// Unless the run is extended, the sweep stops after this seed as soon as `REQUIRED_COVERAGE` is reached.
 const MIN_SEEDS: u64 = 25;
+/// The number of [`test_support::added_seeds`] in each sweep.
+const ADDED_SEEDS: u64 = 5;
 /// Each planted fault must be detected within these seeds.
 const SEEDS_PER_FAULT: Range<u64> = 1..201;
 /// Seeds to try first, for faults that few seeds expose. An outdated entry only costs time; the test prints the current seeds.
@@ -109,6 +113,11 @@ fn nothing_is_lost_or_run_twice_and_every_job_finishes() {
         if stops_early && seed >= MIN_SEEDS && is_covered {
             break;
         }
+    }
+    for seed in test_support::added_seeds(ADDED_SEEDS) {
+        failed.extend(
+            outcome(seed, None).err().map(|why| format!("{}\n    {why}", replay_command(seed))),
+        );
     }
     assert!(failed.is_empty(), "{} of {seeds:?} fail\n{}", failed.len(), failed.join("\n"));
     println!("{coverage:#?}");
@@ -157,5 +166,5 @@ fn outcome(seed: u64, plant: Option<Plant>) -> Result<Coverage, String> {
 }
 
 fn replay_command(seed: u64) -> String {
-    format!("DRIGS_SEED={seed} cargo test --test it simulation::nothing -- --nocapture")
+    format!("DRIGS_SEED={seed} cargo test -p core-sim nothing -- --nocapture")
 }

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use drigs::model::{
+use drigs_core::model::{
     Array, Bytes, Dependency, DependencyKind, GpuRequest, IndexSet, JobId, JobSpec, Layout,
     LostAfter, MilliCpus, Millis, Queue, QueueName, Request, Retry, RetryCause, Stop, TaskId,
     Timestamp,
 };
-use drigs::state::{Command, Event, Outcome, SubmitJob, Target};
+use drigs_core::state::{Command, Event, Outcome, SubmitJob, Target};
 
 use super::cluster::Origin;
 use super::world::{MINUTE, SECOND, SimEvent, World};
@@ -130,7 +130,7 @@ impl World {
 
     /// Returns a command that forgets an unreachable worker, or a queue update if there is none.
     fn forget(&mut self) -> Command {
-        let unreachable = |(_, worker): &(_, &drigs::model::Worker)| !worker.is_connected();
+        let unreachable = |(_, worker): &(_, &drigs_core::model::Worker)| !worker.is_connected();
         let unreachable: Vec<_> =
             self.oracle.truth.workers.iter().filter(unreachable).map(|(id, _)| *id).collect();
         match unreachable.is_empty() {

@@ -27,13 +27,15 @@ use drigs_core::{
 use tempfile::TempDir;
 
 use self::detached::{Access, Detached};
-use crate::{
+use test_support::{
     process::{alive, text},
     wait::{TIMEOUT, try_wait_until, wait_until},
 };
 
 /// The longest election timeouts that a lease of 4 s allows. With the defaults, a busy machine causes elections that no test expects.
-const ELECTION: [(&str, &str); 2] = [("DRIGS_ELECTION_MIN", "700ms"), ("DRIGS_ELECTION_MAX", "1s")];
+/// Fewer heartbeats leave more CPU time for the other tests.
+const ELECTION: [(&str, &str); 3] =
+    [("DRIGS_HEARTBEAT", "150ms"), ("DRIGS_ELECTION_MIN", "700ms"), ("DRIGS_ELECTION_MAX", "1s")];
 
 /// A running cluster in a temporary directory. Dropping it stops its processes and jobs.
 pub struct Lab {
@@ -47,7 +49,7 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Starts `drigs lab` with `flags`.
+    /// Starts `drigs lab` with `flags`. It has one controller unless they include `--controllers`.
     pub fn start(flags: &[&str]) -> Lab {
         Lab::start_with(flags, &[])
     }
@@ -57,8 +59,11 @@ impl Lab {
         let is_unset = |(name, _): &(&str, &str)| env.iter().all(|(other, _)| other != name);
         let env: Vec<_> = ELECTION.into_iter().filter(is_unset).chain(env.to_vec()).collect();
         let dir = tempfile::tempdir().expect("a temporary directory");
+        let size: &[&str] =
+            if flags.contains(&"--controllers") { &[] } else { &["--controllers", "1"] };
+        let flags = [size, flags].concat();
         let processes =
-            Detached::start(program(), dir.path().join("lab"), flags, &env).expect("a lab");
+            Detached::start(program(), dir.path().join("lab"), &flags, &env).expect("a lab");
         let Access { controllers, token } = processes.access().expect("the lab has started");
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         let client = {
