@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use drigs_controller::leadership::reconcile;
 use drigs_controller::workers::failover::{Fences, Renewals};
-use drigs_core::level::WORKER_FAULTS_LEVEL;
+use drigs_core::level::{FEATURE_LEVEL, WORKER_FAULTS_LEVEL};
 use drigs_core::model::{
     AttemptId, Millis, RuleChange, RunLease, Setting, Silence, Timestamp, WorkerId,
 };
-use drigs_core::state::{Batch, Command, FEATURE_LEVEL};
+use drigs_core::state::{Batch, Command};
 
 use super::cluster::Origin;
 use super::planted::Plant;
