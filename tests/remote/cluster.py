@@ -22,6 +22,8 @@ from drigs_testing import DRIGS, TIMEOUT, Client, wait_for
 
 CLONE_NEWNET = 0x40000000
 LIBC = ctypes.CDLL(None, use_errno=True)
+# The slowest Raft timers that a lease of 3 s allows. They take less CPU time than the defaults, and cause fewer elections under load.
+SLOW_RAFT = {"DRIGS_HEARTBEAT": "200ms", "DRIGS_ELECTION_MIN": "550ms", "DRIGS_ELECTION_MAX": "750ms"}
 
 
 def shell(script, prefix=()):
@@ -236,7 +238,7 @@ class ClusterTest(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls):
-        cls.cluster = Cluster(**cls.options)
+        cls.cluster = Cluster(controller_env=SLOW_RAFT, **cls.options)
         cls.addClassCleanup(cls.cluster.close)
 
     def run(self, result):

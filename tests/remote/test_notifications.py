@@ -14,7 +14,7 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-from cluster import Cluster, ClusterTest
+from cluster import SLOW_RAFT, Cluster, ClusterTest
 from drigs_testing import ROOT, TIMEOUT, TOOLS, wait_for
 
 sys.path.insert(0, str(ROOT / "python"))
@@ -76,7 +76,7 @@ class Notifications(ClusterTest):
         authority = tempfile.TemporaryDirectory()
         cls.addClassCleanup(authority.cleanup)
         cls.tls = Path(authority.name) / "tls"
-        cls.cluster = Cluster(controller_env={"SSL_CERT_FILE": str(cls.tls / "ca.pem")})
+        cls.cluster = Cluster(controller_env={**SLOW_RAFT, "SSL_CERT_FILE": str(cls.tls / "ca.pem")})
         cls.addClassCleanup(cls.cluster.close)
         cls.cluster.drigs("cluster", "init", "--dir", cls.tls, "--hosts", HOST)
         cls.ann = cls.cluster.token("ann")

@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "remote"))
-from cluster import LIBC, Cluster, ClusterTest, private_network, shell
+from cluster import LIBC, SLOW_RAFT, Cluster, ClusterTest, private_network, shell
 from drigs_testing import wait_for
 
 __all__ = ["NODES", "SlurmCluster", "SlurmTest", "private_hosts", "private_network", "shell"]
@@ -157,7 +157,7 @@ class SlurmTest(ClusterTest):
 
     @classmethod
     def setUpClass(cls):
-        cls.cluster = SlurmCluster(**cls.options)
+        cls.cluster = SlurmCluster(controller_env=SLOW_RAFT, **cls.options)
         cls.addClassCleanup(cls.cluster.close)
 
     def setUp(self):
