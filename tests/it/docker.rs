@@ -89,8 +89,9 @@ impl Daemon {
         self.docker(&["ps", "--all", "--quiet"]).expect("dockerd answers").lines().count()
     }
 
-    fn lab(&self) -> Lab {
-        Lab::start_with(&["--workers", "1"], &[("DOCKER_HOST", &self.host())])
+    fn lab(&self, controllers: &str) -> Lab {
+        let flags = ["--controllers", controllers, "--workers", "1"];
+        Lab::start_with(&flags, &[("DOCKER_HOST", &self.host())])
     }
 
     fn restart(&mut self) {
@@ -144,7 +145,7 @@ fn in_container(lab: &Lab, script: &str) -> JobSpec {
 #[test]
 fn report_41_43_45_51_52_jobs_in_containers_are_jobs_like_others() {
     let Some(mut daemon) = Daemon::start() else { return };
-    let mut lab = daemon.lab();
+    let mut lab = daemon.lab("3");
 
     // Output and exit code survive an outage of the agent and all controllers.
     let file = lab.dir.path().join("witness");
@@ -314,7 +315,7 @@ fn a_slow_docker_that_is_installed_later_is_used() {
 #[test]
 fn only_a_failure_of_the_daemon_is_the_workers() {
     let Some(mut daemon) = Daemon::start() else { return };
-    let lab = daemon.lab();
+    let lab = daemon.lab("1");
     let failure = |spec| {
         let job = lab.submit(spec);
         lab.wait_for_state(job, TaskState::Failed);
@@ -345,7 +346,7 @@ fn only_a_failure_of_the_daemon_is_the_workers() {
 #[test]
 fn metrics_are_those_of_the_container_and_not_of_the_docker_client() {
     let Some(daemon) = Daemon::start() else { return };
-    let lab = daemon.lab();
+    let lab = daemon.lab("1");
     lab.wait_for_feature_level();
     let job = lab.submit(in_container(&lab, "trap exit TERM; while true; do :; done"));
     let total = || {

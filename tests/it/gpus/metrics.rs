@@ -54,7 +54,9 @@ fn set_utilization(driver: &Driver, uuids: &[String], percent: u32) {
 
 #[test]
 fn gpu_metrics_survive_the_loss_of_the_leader_and_a_restart_of_the_agent() {
-    let mut lab = lab_with_gpus("simulated:1xT4");
+    let flags = ["--controllers", "3", "--workers", "1", "--fake-nvml", "--gpus", "simulated:1xT4"];
+    let mut lab = Lab::start(&flags);
+    lab.wait_for_feature_level();
     let driver = Driver::for_worker(&lab, "worker-1");
     set_utilization(&driver, &[super::gpus(&lab).remove(0).uuid], 80);
     wait_until("the GPU is busy", || super::gpus(&lab)[0].utilization_percent == Some(80));
