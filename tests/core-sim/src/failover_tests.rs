@@ -75,6 +75,11 @@ fn no_two_attempts_of_a_task_execute_at_once() {
 }
 
 #[test]
+fn an_attempt_can_start_after_its_worker_was_forgotten() {
+    assert_eq!(outcome(605_023_436, None).err(), None);
+}
+
+#[test]
 fn planted_faults_are_found() {
     let mut missed = Vec::new();
     let only = std::env::var("DRIGS_PLANT").unwrap_or_default();

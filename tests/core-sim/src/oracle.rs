@@ -570,8 +570,9 @@ impl World {
             assert!(left.is_empty(), "machine {} still reports {left:?}", machine.number);
         }
         for ((attempt, machine), ran) in &self.oracle.ran {
-            let closed = ran.closed;
-            assert!(closed.is_some(), "{attempt} on machine {machine} was never recorded");
+            // Delayed assignments can start an attempt after its worker was forgotten, which has already recorded its end.
+            let is_recorded = ran.closed.is_some() || self.oracle.is_forgotten(*attempt, *machine);
+            assert!(is_recorded, "{attempt} on machine {machine} was never recorded");
         }
         for (number, controller) in self.controllers.iter().enumerate() {
             assert!(controller.state == *truth, "replica {number} differs at the end");
