@@ -4,8 +4,7 @@
 command -v cargo >/dev/null || { echo "cargo is missing: install Rust 1.89 or later (https://rustup.rs)" >&2 && exit 1; }
 command -v cc >/dev/null || { echo "a C compiler is missing: apt-get install gcc" >&2 && exit 1; }
 
-# CI builds each crate once. Every codegen unit gets its own copy of the inline and async functions that it calls, so one unit
-# gives the fastest tests for about the same build time.
+# CI builds each crate once, so it needs no incremental data. The compiler inlines only within a codegen unit, so each crate is one.
 export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1
 # For the builds of earlier releases, whose own profile has line numbers.
 export CARGO_PROFILE_DEV_DEBUG=false
