@@ -304,15 +304,19 @@ async fn full_restart_skips_the_election_timeout() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(3).await;
     cluster.converge().await;
+    // A split vote does wait for the timeout. So only one controller of the first majority can win: the other lacks entries.
+    cluster.stop(3).await;
+    cluster.submit(1).await;
+    cluster.converge().await;
     cluster.stop_all().await;
     cluster.tune = |config| {
         config.election_min = 2 * TIMEOUT;
         config.election_max = 3 * TIMEOUT;
     };
-    for id in 1..=3 {
-        cluster.start(id).await;
-    }
-    cluster.leader().await;
+    cluster.start(1).await;
+    cluster.start(3).await;
+    assert_eq!(cluster.leader().await, 1);
+    cluster.start(2).await;
     cluster.submit(3).await;
     cluster.converge().await;
 }
