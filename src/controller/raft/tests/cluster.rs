@@ -2,21 +2,20 @@
 
 use std::{
     sync::{Arc, atomic::Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use test_support::wait::{TIMEOUT, wait_until_async};
+use test_support::wait::TIMEOUT;
 
 use crate::raft::{
     Clock, NodeId, ProposeError,
     failure_detector::FailureDetector,
-    tests::harness::{Cluster, submission, submit},
+    tests::harness::{Cluster, submission, submit, threads, uptime, wait_until},
 };
-use drigs_client::rpc::connector::Connector;
 use drigs_core::model::{Layout, Millis};
 use drigs_core::state::Command;
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn one_controller_is_a_cluster() {
     let mut cluster = Cluster::started(1).await;
     cluster.submit(3).await;
@@ -27,7 +26,7 @@ async fn one_controller_is_a_cluster() {
     assert_eq!(cluster.raft(1).quorum_age(), Some(Duration::ZERO));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_command_that_cannot_be_decoded_never_enters_the_log() {
     let cluster = Cluster::started(1).await;
     let Command::SubmitJob(mut job) = submission() else { panic!("not a submission") };
@@ -38,7 +37,7 @@ async fn a_command_that_cannot_be_decoded_never_enters_the_log() {
     cluster.raft(1).read(|state| assert_eq!(state.jobs.len(), 1));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn acknowledged_writes_reach_all_replicas() {
     let cluster = Cluster::started(3).await;
     let ids = cluster.submit(20).await;
@@ -48,7 +47,7 @@ async fn acknowledged_writes_reach_all_replicas() {
     let status = cluster.raft(leader).status();
     assert_eq!(status.members.len(), 3);
     assert!(status.members.iter().all(|member| member.voter && member.reachable == Some(true)));
-    wait_until_async("a quorum has recently confirmed the leader", async || {
+    wait_until("a quorum has recently confirmed the leader", async || {
         let raft = cluster.raft(cluster.leader().await);
         raft.quorum_age().is_some_and(|age| age < Duration::from_secs(1))
     })
@@ -63,21 +62,20 @@ async fn acknowledged_writes_reach_all_replicas() {
 }
 
 /// A leader with a wrong clock must neither expire idempotency keys, which last a day, nor shift cluster time.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leader_whose_clock_is_a_day_ahead_expires_no_key() {
     const AHEAD: NodeId = 2;
     let cluster = Cluster::tuned(3, |config| {
         if config.node_id == AHEAD {
-            let (real, started) = (Clock::start(), Instant::now());
-            let wall = move || real.wall() + Millis::from_hours(25);
-            let boot = move || Millis(started.elapsed().as_millis() as u64);
-            config.clock = Clock::of(Arc::new(wall), Arc::new(boot));
+            let right = config.clock.clone();
+            let wall = move || right.wall() + Millis::from_hours(25);
+            config.clock = Clock::of(Arc::new(wall), Arc::new(uptime()));
         }
     })
     .await;
     let job = submission();
     let first = cluster.propose(job.clone()).await;
-    wait_until_async("the skewed controller is the leader", async || {
+    wait_until("the skewed controller is the leader", async || {
         let leader = cluster.leader().await;
         if leader != AHEAD {
             let _ = cluster.raft(leader).transfer_leadership(Some(AHEAD)).await;
@@ -92,7 +90,7 @@ async fn a_leader_whose_clock_is_a_day_ahead_expires_no_key() {
     assert!(late.max(early) < Millis::from_secs(600), "{late} behind, {early} ahead");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn many_proposers_share_entries_and_get_their_own_outcomes() {
     let cluster = Cluster::started(3).await;
     let raft = cluster.raft(cluster.leader().await);
@@ -113,7 +111,7 @@ async fn many_proposers_share_entries_and_get_their_own_outcomes() {
     cluster.converge().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lost_leader_is_replaced_and_nothing_acknowledged_is_lost() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(10).await;
@@ -127,7 +125,7 @@ async fn a_lost_leader_is_replaced_and_nothing_acknowledged_is_lost() {
     cluster.converge().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn state_survives_a_full_restart() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(30).await;
@@ -147,26 +145,25 @@ async fn state_survives_a_full_restart() {
 
 #[tokio::test]
 async fn a_follower_with_a_blocked_core_reports_its_status_and_that_it_is_behind() {
-    let cluster = Cluster::started(3).await;
+    let cluster = Cluster::tuned(3, threads).await;
     let follower = cluster.raft(cluster.follower().await);
     let (unblock, blocked) = std::sync::mpsc::channel::<()>();
     follower.inner.core.external_request(move |_| assert!(blocked.recv().is_err())).await.unwrap();
     cluster.submit(3).await;
     let leader = cluster.raft(cluster.leader().await);
     let last = leader.status().last_log;
-    wait_until_async("the leader has stored the jobs", async || leader.status().applied >= last)
-        .await;
+    wait_until("the leader has stored the jobs", async || leader.status().applied >= last).await;
 
     let view = tokio::time::timeout(TIMEOUT, follower.cluster_view()).await.unwrap();
     assert_eq!(view.leader, None);
     assert!(!follower.catch_up(Duration::from_millis(200)).await);
 
     drop(unblock);
-    wait_until_async("it has caught up", async || follower.catch_up(TIMEOUT).await).await;
+    wait_until("it has caught up", async || follower.catch_up(TIMEOUT).await).await;
     follower.read(|state| assert_eq!(state.jobs.len(), 3));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn leadership_is_transferred() {
     let cluster = Cluster::started(3).await;
     cluster.submit(5).await;
@@ -186,7 +183,7 @@ async fn leadership_is_transferred() {
     cluster.converge().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn stale_fence_is_rejected() {
     let cluster = Cluster::started(3).await;
     let old = cluster.leader().await;
@@ -207,7 +204,7 @@ async fn stale_fence_is_rejected() {
     cluster.raft(old).read(|state| assert_eq!(state.jobs.len(), 1));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn settle_waits_for_in_flight_proposals() {
     let mut cluster = Cluster::tuned(3, |config| config.patience = TIMEOUT).await;
     let leader = cluster.leader().await;
@@ -220,7 +217,7 @@ async fn settle_waits_for_in_flight_proposals() {
     let before = raft.status().last_log;
     let proposing = raft.clone();
     let proposed = tokio::spawn(async move { proposing.propose(vec![submission()]).await });
-    wait_until_async("the proposal is in the log", async || raft.status().last_log > before).await;
+    wait_until("the proposal is in the log", async || raft.status().last_log > before).await;
     let settling = tokio::time::timeout(Duration::from_millis(300), raft.settle()).await;
     assert!(settling.is_err(), "the proposal cannot commit without a quorum");
     assert!(!proposed.is_finished());
@@ -232,7 +229,7 @@ async fn settle_waits_for_in_flight_proposals() {
     let _ = tokio::time::timeout(TIMEOUT, proposed).await.unwrap().unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn reads_and_writes_fail_without_a_quorum() {
     let mut cluster = Cluster::new(3);
     cluster.tune = |config| config.patience = Duration::from_millis(500);
@@ -246,20 +243,20 @@ async fn reads_and_writes_fail_without_a_quorum() {
     let raft = cluster.raft(leader);
     assert!(raft.propose(vec![submission()]).await.is_err());
     assert!(raft.linearize().await.is_err());
-    wait_until_async("the leader notices the loss of its quorum", async || {
+    wait_until("the leader notices the loss of its quorum", async || {
         raft.quorum_age().is_none_or(|age| age > Duration::from_millis(400))
     })
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_loses_its_voters_right_after_the_election_is_not_reported() {
     let mut cluster = Cluster::started(3).await;
     let old = cluster.leader().await;
     cluster.refuses_entries.store(true, Ordering::Relaxed);
     cluster.stop(old).await;
     let mut elected = None;
-    wait_until_async("another leader is elected", async || {
+    wait_until("another leader is elected", async || {
         elected =
             cluster.nodes.keys().copied().find(|id| cluster.raft(*id).leadership().borrow().is_me);
         elected.is_some()
@@ -267,24 +264,20 @@ async fn a_leader_that_loses_its_voters_right_after_the_election_is_not_reported
     .await;
     let new = elected.unwrap();
     cluster.stop((1..=3).find(|id| ![old, new].contains(id)).unwrap()).await;
-    wait_until_async("no leader is reported", async || {
-        cluster.raft(new).living_leader().await.is_none()
-    })
-    .await;
+    wait_until("no leader is reported", async || cluster.raft(new).living_leader().await.is_none())
+        .await;
 }
 
 /// A leader lease on a clock that stands still outlives the next election (tikv/tikv#964, etcd-io/etcd#6005).
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_suspend_counts_towards_the_age_of_the_quorum() {
     use std::sync::atomic::{AtomicU64, Ordering};
     static SUSPENDED_MS: AtomicU64 = AtomicU64::new(0);
     let mut cluster = Cluster::new(3);
     cluster.tune = |config| {
-        let (real, started) = (Clock::start(), Instant::now());
-        let boot = move || {
-            Millis(started.elapsed().as_millis() as u64 + SUSPENDED_MS.load(Ordering::Relaxed))
-        };
-        config.clock = Clock::of(Arc::new(move || real.wall()), Arc::new(boot));
+        let (right, uptime) = (config.clock.clone(), uptime());
+        let boot = move || Millis(uptime().0 + SUSPENDED_MS.load(Ordering::Relaxed));
+        config.clock = Clock::of(Arc::new(move || right.wall()), Arc::new(boot));
     };
     for id in 1..=3 {
         cluster.start(id).await;
@@ -299,7 +292,7 @@ async fn a_suspend_counts_towards_the_age_of_the_quorum() {
     assert!(age.is_none_or(|age| age > Duration::from_secs(3599)), "{age:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn full_restart_skips_the_election_timeout() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(3).await;
@@ -313,15 +306,15 @@ async fn full_restart_skips_the_election_timeout() {
         config.election_min = 2 * TIMEOUT;
         config.election_max = 3 * TIMEOUT;
     };
-    cluster.start(1).await;
     cluster.start(3).await;
+    cluster.start(1).await;
     assert_eq!(cluster.leader().await, 1);
     cluster.start(2).await;
     cluster.submit(3).await;
     cluster.converge().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn false_suspicion_does_not_depose_the_leader() {
     let cluster = Cluster::started(3).await;
     cluster.submit(3).await;
@@ -330,7 +323,10 @@ async fn false_suspicion_does_not_depose_the_leader() {
     let mistaken = cluster.follower().await;
     let core = cluster.raft(mistaken).inner.core.clone();
     let leader = before.leader.unwrap();
-    FailureDetector::new(mistaken, core, Connector::Tcp).campaign_after(leader).await.unwrap();
+    FailureDetector::new(mistaken, core, cluster.network.connector())
+        .campaign_after(leader)
+        .await
+        .unwrap();
     cluster.submit(3).await;
     let after = cluster.raft(leader).status();
     assert_eq!((after.leader, after.term), (before.leader, before.term));

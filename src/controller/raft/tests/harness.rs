@@ -1,4 +1,6 @@
-//! Test harness that runs several replicas in one process, over real gRPC on loopback.
+//! Test harness that runs several replicas on one thread, with real files and a [`Network`] in memory.
+//!
+//! Tests pause the time, so that no timeout depends on the machine's load. Those that need [`threads`] run in real time.
 
 use std::{
     collections::BTreeMap,
@@ -11,13 +13,14 @@ use std::{
 };
 
 use tempfile::TempDir;
-use test_support::wait::{TIMEOUT, try_wait_until_async, wait_until_async};
-use tokio::net::{TcpListener, TcpSocket};
+use test_support::wait::{TIMEOUT, wait_until_async};
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::raft::{Config, Fatal, NodeId, OpenError, ProposeError, Raft};
-use drigs_client::rpc::server::connection;
-use drigs_core::model::{IdempotencyKey, JobId, JobSpec, UserName};
+use super::network::Network;
+use crate::blocking::BlockingExecutor;
+use crate::raft::{Clock, Config, Fatal, NodeId, OpenError, ProposeError, Raft};
+use drigs_core::model::{IdempotencyKey, JobId, JobSpec, Millis, Timestamp, UserName};
 use drigs_core::state::{Command, Event, Outcome, SubmitJob};
 
 pub struct Node {
@@ -30,7 +33,8 @@ pub struct Node {
 pub struct Cluster {
     pub dir: TempDir,
     pub peers: BTreeMap<NodeId, String>,
-    listeners: BTreeMap<NodeId, std::net::TcpListener>,
+    pub network: Network,
+    booted: (Timestamp, Instant),
     pub nodes: BTreeMap<NodeId, Node>,
     pub tune: fn(&mut Config),
     /// While set, all controllers refuse new streams of log entries. They still vote.
@@ -44,20 +48,42 @@ pub fn short_log(config: &mut Config) {
     config.longest_log = 60;
 }
 
+/// Configures disk I/O on threads, as in the program. The time must not be paused.
+pub fn threads(config: &mut Config) {
+    config.hands = BlockingExecutor::Threads;
+}
+
+/// Returns the time since this call, by the runtime's clock.
+pub fn uptime() -> impl Fn() -> Millis + Copy {
+    let started = Instant::now();
+    move || Millis(started.elapsed().as_millis() as u64)
+}
+
+/// Polls `condition` until it holds, for [`TIMEOUT`] by the runtime's clock.
+pub async fn wait_until(what: &str, condition: impl AsyncFnMut() -> bool) {
+    let waited = timeout(TIMEOUT, wait_until_async(what, condition)).await;
+    assert!(waited.is_ok(), "timed out waiting until {what}");
+}
+
 impl Cluster {
     /// Reserves addresses for controllers 1 to `size`, and starts none.
     pub fn new(size: u64) -> Self {
+        Cluster::on(Network::default(), size)
+    }
+
+    /// Like [`Self::new`], on a network that another cluster may use too.
+    pub fn on(network: Network, size: u64) -> Self {
         let mut cluster = Cluster {
             dir: tempfile::tempdir().unwrap(),
             peers: BTreeMap::new(),
-            listeners: BTreeMap::new(),
+            network,
+            booted: (drigs_client::wall_clock(), Instant::now()),
             nodes: BTreeMap::new(),
             tune: |_| (),
             refuses_entries: Arc::default(),
         };
         for id in 1..=size {
-            let address = cluster.reserve(id);
-            cluster.peers.insert(id, address);
+            cluster.peers.insert(id, cluster.network.reserve());
         }
         cluster
     }
@@ -77,20 +103,6 @@ impl Cluster {
         cluster
     }
 
-    pub fn reserve(&mut self, id: NodeId) -> String {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        listener.set_nonblocking(true).unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        self.listeners.insert(id, listener);
-        address
-    }
-
-    /// Starts listening for controller `id` on an already bound socket.
-    pub fn listen(&mut self, id: NodeId, socket: TcpSocket) {
-        let listener = socket.listen(16).unwrap().into_std().unwrap();
-        self.listeners.insert(id, listener);
-    }
-
     pub fn path(&self, id: NodeId) -> std::path::PathBuf {
         self.dir.path().join(id.to_string())
     }
@@ -103,7 +115,11 @@ impl Cluster {
             self.peers.clone(),
             Some(String::from("one token for all")),
         );
-        // These timeouts tolerate a machine that runs many tests in parallel.
+        let (wall, booted) = self.booted;
+        let uptime = move || Millis(booted.elapsed().as_millis() as u64);
+        config.clock = Clock::of(Arc::new(move || wall + uptime()), Arc::new(uptime));
+        config.hands = BlockingExecutor::Turns(Arc::new(|| Duration::from_millis(1)));
+        config.ways = self.network.connector();
         config.heartbeat = Duration::from_millis(100);
         config.election_min = Duration::from_millis(500);
         config.election_max = Duration::from_millis(1000);
@@ -118,7 +134,7 @@ impl Cluster {
 
     /// Starts controller `id` at a new address and returns that address.
     pub async fn start_new(&mut self, id: NodeId) -> String {
-        let address = self.reserve(id);
+        let address = self.network.reserve();
         self.peers.insert(id, address.clone());
         self.start(id).await;
         address
@@ -127,11 +143,6 @@ impl Cluster {
     pub async fn try_start(&mut self, id: NodeId) -> Result<(), OpenError> {
         let fatals = Arc::default();
         let raft = Raft::open(self.config(id, &fatals)).await?;
-        let listener = TcpListener::from_std(self.listeners[&id].try_clone().unwrap()).unwrap();
-        let stop = CancellationToken::new();
-        let (never, closed) = (std::future::pending(), CancellationToken::new());
-        let connections =
-            connection::accept(listener, None, false, TIMEOUT, never, closed, stop.clone());
         let refuses_entries = self.refuses_entries.clone();
         let filter = axum::middleware::map_request(move |request: axum::extract::Request| {
             let is_refused = refuses_entries.load(Ordering::Relaxed)
@@ -142,17 +153,8 @@ impl Cluster {
                 Ok(request)
             })
         });
-        let server = tonic::transport::Server::builder()
-            .add_routes(raft.peer_service().into_axum_router().layer(filter).into())
-            .serve_with_incoming(connections);
-        let stopped = stop.clone();
-        tokio::spawn(async move {
-            // Drop the server without draining its connections, to simulate a crash.
-            tokio::select! {
-                served = server => served.unwrap(),
-                () = stopped.cancelled() => {}
-            }
-        });
+        let (routes, stop) = (raft.peer_service().into_axum_router(), CancellationToken::new());
+        self.network.serve(&self.peers[&id], routes.layer(filter), stop.clone());
         self.nodes.insert(id, Node { raft, fatals, stop });
         Ok(())
     }
@@ -177,7 +179,7 @@ impl Cluster {
     /// Waits for a leader that has a quorum and returns its ID.
     pub async fn leader(&self) -> NodeId {
         let mut leader = None;
-        wait_until_async("a leader is elected", async || {
+        wait_until("a leader is elected", async || {
             for (id, node) in &self.nodes {
                 let leads = node.raft.leadership().borrow().is_me;
                 if leads && node.raft.linearize().await.is_ok() {
@@ -194,12 +196,15 @@ impl Cluster {
     /// Adds a learner and promotes it, as `drigs cluster add` does.
     pub async fn add(&self, id: NodeId, address: &str) {
         let mut refusal = None;
-        let joined = try_wait_until_async("the controller is a voter", TIMEOUT, async || {
-            let raft = self.raft(self.leader().await);
-            let added = raft.add_learner(id, address.to_owned()).await;
-            refusal = added.and(raft.promote(id).await).err();
-            refusal.is_none()
-        })
+        let joined = timeout(
+            TIMEOUT,
+            wait_until_async("the controller is a voter", async || {
+                let raft = self.raft(self.leader().await);
+                let added = raft.add_learner(id, address.to_owned()).await;
+                refusal = added.and(raft.promote(id).await).err();
+                refusal.is_none()
+            }),
+        )
         .await;
         assert!(joined.is_ok(), "controller {id}: {refusal:?}");
     }
@@ -207,8 +212,7 @@ impl Cluster {
     /// Waits for the first fatal error of controller `id`.
     pub async fn await_fatal(&self, id: NodeId) -> Fatal {
         let fatals = &self.nodes[&id].fatals;
-        wait_until_async("a fatal error is reported", async || !fatals.lock().unwrap().is_empty())
-            .await;
+        wait_until("a fatal error is reported", async || !fatals.lock().unwrap().is_empty()).await;
         fatals.lock().unwrap()[0].clone()
     }
 
@@ -240,7 +244,7 @@ impl Cluster {
 
     pub async fn propose(&self, submission: Command) -> JobId {
         let mut job = None;
-        wait_until_async("a leader commits the proposal", async || {
+        wait_until("a leader commits the proposal", async || {
             // No quorum check is needed, because the proposal itself fails without one.
             let Some(leader) = self.nodes.values().find(|it| it.raft.leadership().borrow().is_me)
             else {
@@ -261,9 +265,12 @@ impl Cluster {
     pub async fn converge(&self) {
         let leader = self.leader().await;
         let applied = self.raft(leader).status().applied;
-        let caught_up = try_wait_until_async("the replicas catch up", TIMEOUT, async || {
-            self.nodes.values().all(|node| node.raft.status().applied >= applied)
-        })
+        let caught_up = timeout(
+            TIMEOUT,
+            wait_until_async("the replicas catch up", async || {
+                self.nodes.values().all(|node| node.raft.status().applied >= applied)
+            }),
+        )
         .await;
         let summary = |node: &Node| {
             let status = node.raft.status();

@@ -1,10 +1,10 @@
 //! Tests of controllers whose data directory was copied, rolled back or lost.
 
-use std::{fs, path::Path, process::Command, time::Duration};
+use std::{fs, path::Path, process::Command};
 
 use crate::blocking::BlockingExecutor;
 use crate::raft::{
-    Config, Fatal, NodeId, OpenError, Raft, offline,
+    Fatal, NodeId, OpenError, Raft, offline,
     tests::harness::{Cluster, wipe},
 };
 use crate::store::{self, Applied, DataDir, Rows, StateDb};
@@ -34,13 +34,7 @@ async fn assert_evicted(cluster: &mut Cluster, id: NodeId, reason: &str) {
     }
 }
 
-/// Configures long election timeouts, so that machine load does not cause a leader change.
-fn slow_elections(config: &mut Config) {
-    config.election_min = Duration::from_secs(5);
-    config.election_max = Duration::from_secs(6);
-}
-
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn copied_controller_is_rejected() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(3).await;
@@ -68,9 +62,9 @@ async fn copied_controller_is_rejected() {
     assert!(cluster.nodes[&original].fatals.lock().unwrap().is_empty());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn controller_that_lost_entries_is_evicted() {
-    let mut cluster = Cluster::tuned(3, slow_elections).await;
+    let mut cluster = Cluster::started(3).await;
     cluster.submit(3).await;
     let rolled_back = cluster.follower().await;
     cluster.stop(rolled_back).await;
@@ -87,7 +81,7 @@ async fn controller_that_lost_entries_is_evicted() {
     cluster.submit(3).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn wiped_learner_cannot_rejoin() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(5).await;
@@ -106,7 +100,7 @@ async fn wiped_learner_cannot_rejoin() {
     cluster.submit(3).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn diverged_controller_is_evicted() {
     let mut cluster = Cluster::started(3).await;
     let raised = state::Command::RaiseFeatureLevel { level: FEATURE_LEVEL };
@@ -126,7 +120,7 @@ async fn diverged_controller_is_evicted() {
     cluster.submit(3).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn deleted_data_directory_is_fatal() {
     let cluster = Cluster::started(1).await;
     cluster.submit(1).await;
@@ -135,7 +129,7 @@ async fn deleted_data_directory_is_fatal() {
     assert_eq!(fatal.exit_code, Fatal::STORAGE, "{}", fatal.message);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn old_members_learn_of_a_recovery_without_its_survivor() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(3).await;

@@ -12,7 +12,7 @@ fn set_priority(key: &str, job: JobId, priority: u32) -> Command {
     Command::Once { key: IdempotencyKey::new(key), job, command }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_archived_key_still_recognizes_a_retry() {
     const BATCH: usize = 2_000;
     let mut cluster = Cluster::tuned(1, |config| config.patience = TIMEOUT).await;

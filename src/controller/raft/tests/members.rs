@@ -3,21 +3,20 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use openraft::{BasicNode, EntryPayload};
-use test_support::wait::{TIMEOUT, wait_until_async};
-use tokio::net::TcpSocket;
+use test_support::wait::TIMEOUT;
 
 use crate::blocking::BlockingExecutor;
 use crate::raft::{
     MemberError, OpenError,
     address_check::AddressCheck,
-    tests::harness::{Cluster, wipe},
+    tests::harness::{Cluster, wait_until, wipe},
     types::{Entry, Membership},
     wire,
 };
 use crate::store::{self, LogDb};
 use drigs_core::model::ClusterEvent;
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_controller_is_added_and_another_removed() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(10).await;
@@ -47,7 +46,7 @@ async fn a_controller_is_added_and_another_removed() {
     cluster.converge().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn removed_controller_and_its_id_cannot_return() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(5).await;
@@ -55,7 +54,7 @@ async fn removed_controller_and_its_id_cannot_return() {
     // Stop the controller first, so that it misses its removal.
     cluster.stop(removed).await;
     let leader = cluster.leader().await;
-    wait_until_async("the stopped controller is unreachable", async || {
+    wait_until("the stopped controller is unreachable", async || {
         let members = cluster.raft(leader).status().members;
         members.iter().any(|member| member.id == removed && member.reachable == Some(false))
     })
@@ -77,12 +76,12 @@ async fn removed_controller_and_its_id_cannot_return() {
     assert!(refused.contains("IDs cannot be reused"), "{refused}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn concurrent_additions_and_removing_the_last_voter_are_rejected() {
     let mut cluster = Cluster::started(1).await;
     let refused = cluster.raft(1).remove_member(1).await.unwrap_err().to_string();
     assert!(refused.contains("the only voter"), "{refused}");
-    let (second, third) = (cluster.reserve(2), cluster.reserve(3));
+    let (second, third) = (cluster.network.reserve(), cluster.network.reserve());
     cluster.peers.extend([(2, second.clone()), (3, third.clone())]);
     cluster.start(2).await;
     cluster.start(3).await;
@@ -96,13 +95,13 @@ async fn concurrent_additions_and_removing_the_last_voter_are_rejected() {
     cluster.converge().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_member_moves_to_another_address() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(5).await;
     let moves = cluster.follower().await;
     cluster.stop(moves).await;
-    let new = cluster.reserve(moves);
+    let new = cluster.network.reserve();
     cluster.peers.insert(moves, new.clone());
     let leader = cluster.leader().await;
     let refused = cluster.raft(leader).move_member(moves, new.clone()).await.unwrap_err();
@@ -122,7 +121,7 @@ async fn a_member_moves_to_another_address() {
 }
 
 /// A controller restarted at a new address can win an election, but calls forwarded to it go to its old address.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unreachable_leader_steps_down() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(3).await;
@@ -134,7 +133,7 @@ async fn unreachable_leader_steps_down() {
     cluster.start(3).await;
     // If the others hold an election first, controller 2 learns only its term, not the winner.
     let mut leader = 2;
-    wait_until_async("only another controller leads", async || {
+    wait_until("only another controller leads", async || {
         leader = cluster.leader().await;
         leader != 2 && !cluster.raft(2).leadership().borrow().is_me
     })
@@ -146,7 +145,7 @@ async fn unreachable_leader_steps_down() {
 }
 
 /// Simulates NAT without hairpinning, where only the leader cannot reach its own address.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn leader_behind_nat_keeps_leading() {
     let cluster = Cluster::started(3).await;
     let leader = cluster.leader().await;
@@ -160,7 +159,7 @@ async fn leader_behind_nat_keeps_leading() {
 }
 
 /// The leader keeps a member's last replication error for its log.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn replication_errors_are_recorded() {
     let mut cluster = Cluster::started(3).await;
     let stopped = cluster.follower().await;
@@ -171,14 +170,14 @@ async fn replication_errors_are_recorded() {
     cluster.start(stopped).await;
     let error_contains =
         |what: &str| failures.get(stopped).is_some_and(|reason| reason.contains(what));
-    wait_until_async("the token is rejected", async || {
+    wait_until("the token is rejected", async || {
         error_contains("does not present this cluster's token")
     })
     .await;
 }
 
 /// Simulates a leader that failed after the first of the two entries of a membership change.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_change_that_a_leader_left_unfinished_is_finished_by_the_next() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(3).await;
@@ -210,25 +209,23 @@ async fn a_change_that_a_leader_left_unfinished_is_finished_by_the_next() {
     assert_eq!(members.iter().map(|member| member.id).collect::<Vec<_>>(), [1, 2]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn probe_waits_for_a_starting_controller() {
     let mut cluster = Cluster::started(1).await;
-    let socket = TcpSocket::new_v4().unwrap();
-    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    let address = socket.local_addr().unwrap().to_string();
+    let address = cluster.network.next_address();
     cluster.peers.insert(2, address.clone());
     let mut peer = cluster.raft(1).inner.network.peer(2, &address).unwrap();
     assert!(peer.probe(TIMEOUT).await.is_err(), "the connection should be refused");
     let mut probes = tokio::spawn(async move { peer.probe_with_retry(TIMEOUT).await });
     let answer = tokio::time::timeout(Duration::from_millis(200), &mut probes).await;
     assert!(answer.is_err(), "{answer:?}");
-    cluster.listen(2, socket);
+    cluster.network.reserve();
     cluster.start(2).await;
     probes.await.unwrap().unwrap();
     cluster.add(2, &address).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn concurrent_identical_changes_succeed() {
     let mut cluster = Cluster::started(1).await;
     let address = cluster.start_new(2).await;
@@ -239,7 +236,7 @@ async fn concurrent_identical_changes_succeed() {
     assert_eq!(raft.status().members.len(), 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn leader_steps_down_before_its_removal() {
     let cluster = Cluster::started(3).await;
     let old = cluster.leader().await;
@@ -251,14 +248,14 @@ async fn leader_steps_down_before_its_removal() {
     assert_eq!(cluster.raft(new).status().members.len(), 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn removal_that_loses_the_quorum_is_rejected() {
     let mut cluster = Cluster::started(3).await;
     let down = cluster.follower().await;
     cluster.stop(down).await;
     let leader = cluster.leader().await;
     let other = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
-    wait_until_async("the stopped controller is unreachable", async || {
+    wait_until("the stopped controller is unreachable", async || {
         let members = cluster.raft(leader).status().members;
         members.iter().any(|member| member.id == down && member.reachable == Some(false))
     })
@@ -268,7 +265,7 @@ async fn removal_that_loses_the_quorum_is_rejected() {
     cluster.raft(leader).remove_member(down).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn quorum_survives_a_failed_replacement() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(3).await;
@@ -289,22 +286,24 @@ async fn quorum_survives_a_failed_replacement() {
     cluster.submit(3).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unreachable_or_foreign_controller_cannot_be_added() {
-    let mut cluster = Cluster::started(1).await;
-    let unused = cluster.reserve(7);
+    let cluster = Cluster::started(1).await;
+    let unused = cluster.network.reserve();
     let answer = cluster.raft(1).add_learner(7, unused).await.unwrap_err().to_string();
     assert!(answer.contains("no answer"), "{answer}");
     let answer = cluster.raft(1).add_learner(7, String::from("not an address")).await;
     assert!(answer.unwrap_err().to_string().contains("is not an address"));
 
-    let other = Cluster::started(1).await;
+    let mut other = Cluster::on(cluster.network.clone(), 1);
+    other.start(1).await;
+    other.leader().await;
     let address = other.peers[&1].clone();
     let answer = cluster.raft(1).add_learner(2, address).await.unwrap_err().to_string();
     assert!(answer.contains("this is controller 1"), "{answer}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn bootstrap_waits_for_all_peers() {
     let mut cluster = Cluster::new(3);
     cluster.start(1).await;
@@ -317,7 +316,7 @@ async fn bootstrap_waits_for_all_peers() {
     cluster.converge().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn wiped_member_cannot_rejoin() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(5).await;
@@ -340,7 +339,7 @@ async fn wiped_member_cannot_rejoin() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn data_directory_is_exclusive() {
     let mut cluster = Cluster::started(1).await;
     let second = cluster.try_start(1).await.unwrap_err();
@@ -352,7 +351,7 @@ async fn data_directory_is_exclusive() {
     cluster.stop(1).await;
 
     let path = cluster.path(1);
-    let address = cluster.reserve(2);
+    let address = cluster.network.reserve();
     cluster.peers.insert(2, address);
     std::fs::rename(&path, cluster.path(2)).unwrap();
     let foreign = cluster.try_start(2).await.unwrap_err();
@@ -362,7 +361,7 @@ async fn data_directory_is_exclusive() {
     ));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn invalid_settings_are_rejected() {
     let mut cluster = Cluster::new(1);
     cluster.tune = |config| config.election_min = config.heartbeat;

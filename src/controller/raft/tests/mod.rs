@@ -4,6 +4,7 @@ mod harness;
 mod identity;
 mod keys;
 mod members;
+mod network;
 mod offline;
 mod recorded_logs;
 mod recovery;

@@ -3,12 +3,11 @@
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, time::Duration};
 
 use openraft::EntryPayload;
-use test_support::wait::wait_until_async;
 
 use crate::blocking::BlockingExecutor;
 use crate::raft::{
     Fatal, Raft, offline,
-    tests::harness::{Cluster, submission},
+    tests::harness::{Cluster, submission, threads, wait_until},
     types::{Encoded, Entry},
     wire,
 };
@@ -34,7 +33,7 @@ fn request(file: &Path, into: &Cluster) -> RestoreRequest {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn restore_creates_a_new_cluster_with_the_same_jobs() {
     let cluster = Cluster::started(3).await;
     let jobs = cluster.submit(20).await;
@@ -69,7 +68,7 @@ async fn restore_creates_a_new_cluster_with_the_same_jobs() {
 }
 
 /// The data directory may be a mount point, or created by systemd under a parent that the controller cannot write.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn restore_uses_an_existing_directory() {
     let cluster = Cluster::started(1).await;
     cluster.submit(3).await;
@@ -103,8 +102,11 @@ async fn restore_uses_an_existing_directory() {
 
 #[tokio::test]
 async fn stalled_backup_download_times_out() {
-    let cluster =
-        Cluster::tuned(1, |config| config.reader_patience = Duration::from_millis(50)).await;
+    let cluster = Cluster::tuned(1, |config| {
+        threads(config);
+        config.reader_patience = Duration::from_millis(50);
+    })
+    .await;
     // Make the backup larger than the send buffer, even after compression.
     for _ in 0..80 {
         let words = (0..2000).map(|_| uuid::Uuid::new_v4().to_string());
@@ -115,7 +117,7 @@ async fn stalled_backup_download_times_out() {
     let raft = cluster.raft(1);
     let mut stalled = raft.backup().unwrap();
     assert!(raft.backup().is_none(), "only one backup runs at a time");
-    wait_until_async("another backup can start", async || raft.backup().is_some()).await;
+    wait_until("another backup can start", async || raft.backup().is_some()).await;
     let mut end = None;
     while let Some(chunk) = stalled.recv().await {
         end = Some(chunk);
@@ -126,10 +128,10 @@ async fn stalled_backup_download_times_out() {
         let names = fs::read_dir(cluster.path(1)).unwrap().flatten().map(|it| it.file_name());
         names.filter(|name| name.to_string_lossy().starts_with("incoming-")).count()
     };
-    wait_until_async("the temporary copy is removed", async || copies() == 0).await;
+    wait_until("the temporary copy is removed", async || copies() == 0).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn damaged_backups_are_rejected() {
     let cluster = Cluster::started(1).await;
     cluster.submit(3).await;
@@ -160,7 +162,7 @@ async fn damaged_backups_are_rejected() {
     other.leader().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn recovery_evicts_the_other_controllers() {
     let mut cluster = Cluster::started(3).await;
     let jobs = cluster.submit(10).await;
@@ -201,7 +203,7 @@ async fn recovery_evicts_the_other_controllers() {
     cluster.converge().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn superseded_controller_does_not_start() {
     let mut cluster = Cluster::started(3).await;
     cluster.submit(3).await;
@@ -218,7 +220,7 @@ async fn superseded_controller_does_not_start() {
     assert_eq!(cluster.raft(1).status().term, term);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn interrupted_recovery_resumes() {
     let mut cluster = Cluster::started(1).await;
     let jobs = cluster.submit(3).await;
@@ -248,7 +250,7 @@ async fn interrupted_recovery_resumes() {
     assert!(cluster.raft(1).status().term > 2 << 40);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn backups_are_kept_by_count() {
     let cluster = Cluster::started(1).await;
     let dir = cluster.dir.path().join("snapshots");
@@ -256,10 +258,8 @@ async fn backups_are_kept_by_count() {
     let mut last = None;
     for _ in 0..5 {
         cluster.submit(1).await;
-        wait_until_async("the job is stored", async || {
-            raft.status().applied == raft.status().last_log
-        })
-        .await;
+        wait_until("the job is stored", async || raft.status().applied == raft.status().last_log)
+            .await;
         last = raft.keep_backup(dir.clone(), 2).await.unwrap();
     }
     assert_eq!(raft.keep_backup(dir.clone(), 2).await.unwrap(), None, "nothing has changed");
@@ -269,7 +269,7 @@ async fn backups_are_kept_by_count() {
     assert_eq!(fs::metadata(&last).unwrap().permissions().mode() & 0o777, 0o600);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unknown_command_stops_the_replica() {
     let mut cluster = Cluster::started(1).await;
     cluster.submit(3).await;
@@ -300,7 +300,7 @@ async fn unknown_command_stops_the_replica() {
     cluster.raft(1).read(|state| assert_eq!(state.jobs.len(), 3, "the unknown entry was skipped"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_offline_backup_includes_committed_entries_that_the_state_database_lacks() {
     let mut cluster = Cluster::started(1).await;
     cluster.submit(2).await;

@@ -2,12 +2,11 @@
 
 use std::{fs, os::unix::fs::FileExt as _, time::Duration};
 
-use test_support::wait::wait_until_async;
 use tokio::sync::oneshot;
 
 use crate::raft::{
     Fatal, Status, offline,
-    tests::harness::{Cluster, Node, short_log, submission},
+    tests::harness::{Cluster, Node, short_log, submission, threads, wait_until},
 };
 use drigs_core::model::{JobId, UserName};
 use drigs_core::state::{Command, Target};
@@ -20,7 +19,7 @@ async fn purge_beyond(cluster: &Cluster, index: u64) {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn keep_log_preserves_every_entry() {
     let mut cluster = Cluster::new(1);
     cluster.tune = |config| {
@@ -31,10 +30,8 @@ async fn keep_log_preserves_every_entry() {
     cluster.start(1).await;
     cluster.leader().await;
     let jobs = cluster.submit(400).await;
-    wait_until_async("the state is durable", async || {
-        cluster.raft(1).status().snapshot > Some(300)
-    })
-    .await;
+    wait_until("the state is durable", async || cluster.raft(1).status().snapshot > Some(300))
+        .await;
     let status = cluster.raft(1).status();
     assert_eq!(status.purged, None);
     cluster.stop(1).await;
@@ -53,7 +50,7 @@ async fn keep_log_preserves_every_entry() {
     assert_eq!(cluster.raft(1).status().applied, status.applied, "read_log altered the state");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_log_is_purged_and_replicas_start_again() {
     let mut cluster = Cluster::tuned(3, short_log).await;
     purge_beyond(&cluster, 10).await;
@@ -64,7 +61,7 @@ async fn the_log_is_purged_and_replicas_start_again() {
         cluster.start(id).await;
         assert_eq!(cluster.raft(id).members().borrow().len(), 3);
         cluster.raft(id).read(|state| assert!(*state == before));
-        wait_until_async("the purge position is loaded", async || {
+        wait_until("the purge position is loaded", async || {
             cluster.raft(id).status().purged.is_some()
         })
         .await;
@@ -74,7 +71,7 @@ async fn the_log_is_purged_and_replicas_start_again() {
 }
 
 /// Large jobs can fill a disk long before the entry count triggers compaction.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn log_is_compacted_by_size() {
     const LIMIT: u64 = 1 << 20;
     let mut cluster = Cluster::new(1);
@@ -92,7 +89,7 @@ async fn log_is_compacted_by_size() {
     // On a busy machine, compaction keeps up with these 10 MiB, so the peak can be far lower.
     assert!(peak > LIMIT, "the log never exceeded the limit: {peak}");
     let small = |now: &Status| now.log_bytes < 3 * LIMIT && now.purged.is_some();
-    wait_until_async("the log is compacted", async || small(&cluster.raft(1).status())).await;
+    wait_until("the log is compacted", async || small(&cluster.raft(1).status())).await;
     let kept = cluster.raft(1).status();
     assert!(kept.purged <= kept.snapshot, "{kept:?}");
     assert!(kept.log_bytes > LIMIT / 2, "recent entries must be retained: {kept:?}");
@@ -101,7 +98,7 @@ async fn log_is_compacted_by_size() {
     assert_eq!(cluster.raft(1).status().log_bytes, kept.log_bytes, "size after a restart");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn lagging_follower_receives_a_snapshot() {
     let mut cluster = Cluster::tuned(3, short_log).await;
     let lagging = cluster.follower().await;
@@ -111,7 +108,7 @@ async fn lagging_follower_receives_a_snapshot() {
     purge_beyond(&cluster, last_index + 10).await;
     cluster.start(lagging).await;
     cluster.converge().await;
-    wait_until_async("the follower installs a snapshot", async || {
+    wait_until("the follower installs a snapshot", async || {
         cluster.raft(lagging).status().purged > Some(last_index)
     })
     .await;
@@ -128,7 +125,7 @@ async fn lagging_follower_receives_a_snapshot() {
     cluster.converge().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn new_member_receives_a_snapshot() {
     let mut cluster = Cluster::tuned(3, short_log).await;
     purge_beyond(&cluster, 10).await;
@@ -137,7 +134,7 @@ async fn new_member_receives_a_snapshot() {
     cluster.converge().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn corruption_error_names_the_file() {
     for (file, what) in [("log.db", "log.db is damaged"), ("state-1.db", "state-1.db is damaged")] {
         let mut cluster = Cluster::started(1).await;
@@ -172,7 +169,7 @@ fn damage_jobs(cluster: &Cluster, id: u64) {
     assert!(damaged > 1, "no page holds a job");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn integrity_check_of_a_large_state_is_deferred() {
     let mut cluster = Cluster::started(1).await;
     let ids = cluster.submit(200).await;
@@ -201,7 +198,7 @@ async fn integrity_check_of_a_large_state_is_deferred() {
     assert!(error.contains("state-1.db is damaged"), "{error}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn damaged_active_job_prevents_startup() {
     let mut cluster = Cluster::started(1).await;
     cluster.submit(200).await;
@@ -212,7 +209,7 @@ async fn damaged_active_job_prevents_startup() {
     assert!(error.contains("state-1.db is damaged"), "{error}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn missing_or_invalid_database_is_reported() {
     for file in ["log.db", "state-1.db"] {
         let mut cluster = Cluster::started(1).await;
@@ -234,7 +231,7 @@ async fn missing_or_invalid_database_is_reported() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_leader_hands_over() {
-    let cluster = Cluster::started(3).await;
+    let cluster = Cluster::tuned(3, threads).await;
     let old = cluster.leader().await;
     let raft = cluster.raft(old).clone();
     let ((hold, held), (release, released)) =
@@ -247,7 +244,7 @@ async fn stalled_leader_hands_over() {
     held.await.unwrap();
     tokio::spawn(async move { raft.propose(vec![submission()]).await });
     let leads = |id| id != old && cluster.raft(id).leadership().borrow().is_me;
-    wait_until_async("another controller leads", async || (1..=3).any(leads)).await;
+    wait_until("another controller leads", async || (1..=3).any(leads)).await;
     drop(release);
     assert!(reader.join().is_ok());
     cluster.submit(1).await;
@@ -257,7 +254,10 @@ async fn stalled_leader_hands_over() {
 #[tokio::test]
 async fn stalled_state_machine_is_fatal() {
     let mut cluster = Cluster::new(1);
-    cluster.tune = |config| config.applies_within = Duration::from_millis(500);
+    cluster.tune = |config| {
+        threads(config);
+        config.applies_within = Duration::from_millis(500);
+    };
     cluster.start(1).await;
     cluster.leader().await;
     cluster.submit(1).await;
@@ -284,7 +284,7 @@ async fn stalled_state_machine_is_fatal() {
     proposing.await.unwrap().unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn disk_failure_is_fatal() {
     let cluster = Cluster::started(1).await;
     cluster.submit(1).await;

@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use test_support::wait::wait_until_async;
-
-use super::harness::{Cluster, short_log};
+use super::harness::{Cluster, short_log, wait_until};
 use crate::raft::{Config, Fatal, OpenError, ProposeError, Raft};
 use drigs_core::level::FEATURE_LEVEL;
 use drigs_core::state::Command;
@@ -34,7 +32,7 @@ async fn next_level(cluster: &Cluster) -> Option<u32> {
 
 /// Raises the feature level without checking that all members support it.
 async fn raise(cluster: &Cluster) {
-    wait_until_async("a leader raises the feature level", async || {
+    wait_until("a leader raises the feature level", async || {
         let leader = cluster.leader().await;
         let raised = Command::RaiseFeatureLevel { level: FEATURE_LEVEL };
         match cluster.raft(leader).propose(vec![raised]).await {
@@ -50,7 +48,7 @@ fn level(cluster: &Cluster, id: u64) -> u32 {
     cluster.raft(id).read(|state| state.counters.feature_level)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn level_rises_after_the_last_upgrade() {
     let mut cluster = mixed().await;
     cluster.submit(30).await;
@@ -74,7 +72,7 @@ async fn level_rises_after_the_last_upgrade() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unsupported_level_stops_the_replica() {
     let mut cluster = mixed().await;
     cluster.submit(5).await;
@@ -90,7 +88,7 @@ async fn unsupported_level_stops_the_replica() {
     cluster.converge().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn newer_snapshot_or_state_stops_an_old_replica() {
     let mut cluster = mixed().await;
     cluster.submit(5).await;
@@ -126,16 +124,14 @@ async fn newer_snapshot_or_state_stops_an_old_replica() {
     assert_eq!(reported, [Fatal { exit_code: Fatal::IDENTITY, message: error.to_string() }]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn old_controller_cannot_join_an_upgraded_cluster() {
     let mut cluster = Cluster::started(1).await;
     raise(&cluster).await;
     cluster.tune = |config| config.feature_level = 1;
     let address = cluster.start_new(2).await;
-    wait_until_async("controller 1 is the leader", async || {
-        cluster.raft(1).leadership().borrow().is_me
-    })
-    .await;
+    wait_until("controller 1 is the leader", async || cluster.raft(1).leadership().borrow().is_me)
+        .await;
     let refused = cluster.raft(1).add_learner(2, address).await.unwrap_err();
     assert!(refused.to_string().contains("upgrade it first"), "{refused}");
 }
