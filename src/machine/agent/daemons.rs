@@ -47,7 +47,11 @@ impl Daemons {
         let Some(launch) = launch else { return remove(&file) };
         let is_controller = service == Service::Controller;
         save(&file, &launch, if is_controller { Readers::Controller } else { Readers::Owner })?;
-        let (found, now) = (self.services.start(service).await?, Instant::now());
+        self.services.start(service).await.map(|found| self.record(service, found))
+    }
+
+    pub fn record(&mut self, service: Service, found: Found) {
+        let now = Instant::now();
         let start = self.starts.entry(service).or_insert(Start {
             at: now,
             failures: 0,
@@ -63,7 +67,6 @@ impl Daemons {
         }
         start.crashes.retain(|at| at.elapsed() < CRASH_PERIOD);
         start.crashes.extend((found == Found::Failed).then_some(now));
-        Ok(())
     }
 
     /// Returns the daemons that have crashed repeatedly with their current programs and variables, each with the problem's cause.

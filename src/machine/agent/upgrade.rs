@@ -183,3 +183,6 @@ async fn check(layout: &Layout, hash: &str) -> anyhow::Result<()> {
 pub fn shorten(text: String) -> String {
     text.chars().take(MachineReport::MAX_TEXT).collect()
 }
+
+#[cfg(test)]
+mod tests;
