@@ -1,5 +1,7 @@
 """The cache of `.ci/run` and its division of the Rust tests, with the real Cargo and a small package."""
 
+import functools
+import json
 import os
 import re
 import shutil
@@ -32,21 +34,28 @@ TESTS = {
 }
 
 
-def features(*selection: str) -> set[str]:
-    """Returns the crates that `cargo test` compiles for this part of DRIGS, each with its features."""
-    command = ["cargo", "tree", "--locked", "--edges=normal,build,dev", "--prefix=none", "--format={p} [{f}]", *selection]
-    return set(subprocess.check_output(command, cwd=ROOT, text=True).replace(" (*)", "").splitlines())
+def compilations(*selection: str) -> dict[int, str]:
+    """Returns the package and features of each compilation in `cargo test`, by a hash of all its inputs."""
+    # `cargo tree` does not show which features a dependency has in macros, and which in the programs.
+    command = ["cargo", "test", "--locked", "-Zunstable-options", "--unit-graph", *selection]
+    units = json.loads(subprocess.check_output(command, cwd=ROOT, env={**os.environ, "RUSTC_BOOTSTRAP": "1"}))["units"]
+
+    @functools.cache
+    def digest(index: int) -> int:
+        used = frozenset(digest(it["index"]) for it in units[index]["dependencies"])
+        return hash((json.dumps({**units[index], "dependencies": None}), used))
+
+    return {digest(index): f"{unit['pkg_id']} {unit['features']}" for index, unit in enumerate(units)}
 
 
 class FeaturesTest(unittest.TestCase):
     def test_one_crates_tests_use_the_dependencies_that_all_tests_do(self) -> None:
-        workspace = features("--workspace")
+        workspace = compilations("--workspace")
         internal = [f"drigs-{it.parent.name}" for it in ROOT.glob("src/*/Cargo.toml")]
         for crate in ["drigs", "core-sim", "sim-tests", "chaos-tests", *internal]:
             with self.subTest(crate):
-                others = {it.partition(" [")[0] for it in features("-p", crate) - workspace if it.split()[0] != crate}
-                wanted = sorted(it for it in workspace if it.partition(" [")[0] in others)
-                self.assertEqual(wanted, [], "add these features to tests/features/Cargo.toml")
+                again = [name for key, name in compilations("-p", crate).items() if key not in workspace and f"#{crate}@" not in name]
+                self.assertEqual(again, [], "add the workspace's features of the lowest of these to tests/features/Cargo.toml")
 
 
 class CargoTest(unittest.TestCase):
@@ -92,6 +101,17 @@ class CargoTest(unittest.TestCase):
         self.assertEqual(self.compiled("same", files | {"README.md": "text"}), set())
         self.assertEqual(self.compiled("test", files | {"tests/it.rs": "#[test] fn other() {}"}), {"it"})
         self.assertEqual(self.compiled("library", files | {"src/lib.rs": ""}), {"app", "it"})
+
+    def test_only_the_large_crates_unit_tests_lose_their_optimization(self) -> None:
+        for package, arguments, added in [
+            ("drigs-controller", "-C opt-level=1 -C lto=off --test -C metadata=1", " -C opt-level=0"),
+            ("drigs-client", "-C opt-level=1 --test -C metadata=1", " -C opt-level=0"),
+            ("drigs-controller", "-C opt-level=1 --crate-type lib", ""),
+            ("drigs-controller", "-C opt-level=3 --test -C metadata=1", ""),
+            ("drigs-core", "-C opt-level=1 --test -C metadata=1", ""),
+        ]:
+            called = self.call(ROOT, ROOT / ".cargo/rustc-wrapper", "echo", *arguments.split(), CARGO_PKG_NAME=package)
+            self.assertEqual(called, f"{arguments}{added}\n")
 
     def test_old_file_with_other_contents_is_compiled(self) -> None:
         for word in ("first", "other", "first"):
