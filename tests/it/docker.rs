@@ -241,16 +241,29 @@ fn report_41_43_45_51_52_jobs_in_containers_are_jobs_like_others() {
     let job = lab.submit(in_container(&lab, lost));
     lab.wait_for_state(job, TaskState::Completed);
 
-    // Docker reports OOM kills.
-    let submit_limited = |script: &str| {
-        let mut spec = in_container(&lab, script);
+    // Docker can miss an OOM kill at a container's very start or end (containerd/containerd#8180). So the job waits for it at both.
+    let exceed_memory = |status: &str| {
+        let step = tempfile::tempdir_in(lab.dir.path()).unwrap().keep();
+        let wait = |name| format!("until [ -e '{}/{name}' ]; do sleep 0.1; done", step.display());
+        let (start, end) = (wait("start"), wait("oom"));
+        let script = format!("{start}; busybox tail /dev/zero; code=$?; {end}; exit {status}");
+        let mut spec = in_container(&lab, &script);
         spec.request.memory = Bytes::from_mib(64);
-        lab.submit(spec)
+        let job = lab.submit(spec);
+        for event in ["start", "oom"] {
+            let filter = format!("--filter=event={event}");
+            wait_until(&format!("Docker reports the container's {event}"), || {
+                let events = daemon.docker(&["events", "--since=1", "--until=0s", &filter]);
+                events.is_some_and(|it| it.contains(&format!("name=drigs-{job}.")))
+            });
+            fs::write(step.join(event), "").unwrap();
+        }
+        job
     };
-    let job = submit_limited("busybox tail /dev/zero");
+    let job = exceed_memory("$code");
     lab.wait_for_state(job, TaskState::Failed);
     assert_eq!(lab.task(job, 0).ended.unwrap().reason, "OUT_OF_MEMORY_HOST");
-    let job = submit_limited("busybox tail /dev/zero; exit 0");
+    let job = exceed_memory("0");
     lab.wait_for_state(job, TaskState::Completed);
     assert!(
         lab.task(job, 0).ended.unwrap().message.unwrap().contains("OOM killer killed a process")
