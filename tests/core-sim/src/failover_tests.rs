@@ -36,7 +36,7 @@ const PLANTS: &[(Plant, u64)] = &[
     (Plant::LastRenewalIgnored, 1),
     (Plant::SilentVoterTakenAsFenced, 1),
     (Plant::RemovedVoterTakenAsFenced, 1),
-    (Plant::RenewalCountedFromReceipt, 3),
+    (Plant::RenewalCountedFromReceipt, 12),
     (Plant::RenewalExtendsLostAfter, 10),
     (Plant::ThawedBeforeTheKill, 1),
     (Plant::OldWorkerClaimsToFreeze, 25),
@@ -44,8 +44,8 @@ const PLANTS: &[(Plant, u64)] = &[
     (Plant::DropTakenAsConfirmed, 1),
     (Plant::DroppedVoterStillAsked, 1),
     (Plant::SilenceSurvivesTheConnection, 2),
-    (Plant::RenewalsNotRecorded, 14),
-    (Plant::UnfencedVoterRecorded, 2),
+    (Plant::RenewalsNotRecorded, 1),
+    (Plant::UnfencedVoterRecorded, 10),
 ];
 
 #[test]

@@ -92,6 +92,9 @@ const KNOWN_SEEDS: &[(Plant, u64)] = &[
     (Plant::StopsAreNotPassedOn, 6),
     (Plant::DeposedLeaderActsOn, 86),
     (Plant::LeasesAreNotRecorded, 8),
+    (Plant::OwedEndsAreDropped, 3),
+    (Plant::ReportsUnderThePresentEpoch, 3),
+    (Plant::EndsOfOtherAttemptsTaken, 3),
 ];
 
 #[test]
