@@ -396,8 +396,11 @@ fn a_worker_waits_until_it_can_persist_the_new_leader() {
     let job = lab.submit(shell("goes on", &script));
     lab.wait_for_state(job, TaskState::Running);
     let spare = lab.lab_dir().join("worker-1/worker.json.new");
-    assert!(fs::remove_file(&spare).is_ok() || !spare.exists());
-    fs::create_dir(&spare).unwrap();
+    // The worker creates this file again whenever the leader changes.
+    wait_until("a directory takes the file's place", || {
+        assert!(fs::remove_file(&spare).is_ok() || !spare.is_dir());
+        fs::create_dir(&spare).is_ok()
+    });
 
     let leader = format!("controller-{}", lab.leader());
     lab.kill(&leader);

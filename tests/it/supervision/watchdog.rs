@@ -18,7 +18,7 @@ use tempfile::TempDir;
 use super::{Agent, attempt, cgroups::TestCgroups, intent, kill, processes_of, shell, wait_until};
 use crate::mount::Mount;
 
-/// Long enough for a start on a busy machine. A test lets the lease expire by recording no contact.
+/// A test lets the lease expire by recording no contact.
 const RUN_LEASE: Millis = Millis(4000);
 /// Appends to `$TICKS` without forking, so that only a paused process is silent.
 const TICKER: &str = "exec 9<> <(:); while :; do echo >>$TICKS; read -t 0.01 -u 9; done";
@@ -41,11 +41,12 @@ impl Ticker {
         Ticker { launch, ticks, _dir: dir }
     }
 
-    /// Starts the job, and returns its shim and its watchdog once it ticks.
+    /// Starts the job, and returns its shim and its watchdog once it ticks. Until then, the lease is renewed.
     async fn start(&self, agent: &mut Agent) -> (Process, Process) {
         agent.start(self.launch.clone()).await;
         let (shim, _) = agent.started(self.launch.attempt.task.job.0).await;
-        self.wait_for_tick(|| ());
+        let mut contact = contact(agent.supervisor.dir());
+        self.wait_for_tick(|| contact.record(BootTime::now()).unwrap());
         (shim, Process::with_pid(Stat::read(shim.pid).unwrap().parent).unwrap())
     }
 
