@@ -18,7 +18,7 @@ use tempfile::TempDir;
 use super::{Agent, attempt, cgroups::TestCgroups, intent, kill, processes_of, shell, wait_until};
 use crate::mount::Mount;
 
-/// A test lets the lease expire by recording no contact.
+/// The lease expires unless a test renews it with [`Contact::record`].
 const RUN_LEASE: Millis = Millis(4000);
 /// Appends to `$TICKS` without forking, so that only a paused process is silent.
 const TICKER: &str = "exec 9<> <(:); while :; do echo >>$TICKS; read -t 0.01 -u 9; done";

@@ -29,7 +29,7 @@ impl Network {
         Connector::Simulated(Arc::new(self.clone()))
     }
 
-    /// Returns a new address.
+    /// Reserves and returns an unused address.
     pub fn reserve(&self) -> String {
         let address = self.next_address();
         self.0.send_modify(|servers| drop(servers.insert(address.clone(), None)));
@@ -81,7 +81,7 @@ impl Simulated for Network {
     }
 }
 
-/// Returns the timeout that the caller has set.
+/// Returns the timeout in the `grpc-timeout` header, or the longest duration if there is none.
 fn limit(request: &http::Request<Body>) -> Duration {
     let Some(header) = request.headers().get("grpc-timeout") else { return Duration::MAX };
     let (number, unit) = header.to_str().unwrap().split_at(header.len() - 1);

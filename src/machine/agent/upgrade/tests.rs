@@ -50,7 +50,7 @@ impl Machine {
         self.round(Running, Running).await
     }
 
-    /// Lets a second pass, and returns the state to store if the upgrade then ends.
+    /// Advances the clock by one second, and returns the state to store if the upgrade then ends.
     async fn round(&mut self, controller: Found, worker: Found) -> Option<State> {
         tokio::time::sleep(SECOND).await;
         self.daemons.record(Controller, controller);
