@@ -494,7 +494,7 @@ fn report(world: &mut World, index: usize, reason: Option<EndReason>) {
 }
 
 proptest! {
-    #![proptest_config(property_config("any_command", 300))]
+    #![proptest_config(property_config("any_command", if test_support::is_extended() { 300 } else { 75 }))]
 
     #[test]
     fn invariants_hold_with_stored_data(steps in prop::collection::vec(remote_step(), 1..80)) {
