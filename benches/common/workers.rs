@@ -312,6 +312,9 @@ impl Worker {
         };
         let machine = self.hello.registration.uuid.to_string();
         Report {
+            complete_datasets: Vec::new(),
+            in_setup: Vec::new(),
+            deleted: Vec::new(),
             problems: Vec::new(),
             without_room: Vec::new(),
             releasable: Vec::new(),

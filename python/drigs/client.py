@@ -393,8 +393,9 @@ class Client:
             yield from self._output(job, follow, tail, attempt, rank)
             return
         shown = 0
-        while (number := self._next_attempt(job, shown)) is not None:
-            yield from self._output(job, follow, None if shown else tail, number if shown else None, rank)
+        while (found := self._next_attempt(job, shown)) is not None:
+            number, is_over = found
+            yield from self._output(job, follow, None if shown else tail, None if is_over and not shown else number, rank)
             shown = max(number, 1)
 
     def _output(self, job: str | Job, follow: bool, tail: int | None, attempt: int | None, rank: int | None) -> Iterator[str]:
@@ -617,8 +618,8 @@ class Client:
             time.sleep(POLL)
         raise NotFound(404, f"no unfinished job provides the service {name}; check the name, and the job's logs")
 
-    def _next_attempt(self, job: str | Job, shown: int) -> int | None:
-        """The one after `shown`, once it has begun; `None` where the task is over without another."""
+    def _next_attempt(self, job: str | Job, shown: int) -> tuple[int, bool] | None:
+        """The one after `shown`, once it has begun, and whether the task is over; `None` where the task is over without another."""
         while True:
             task = self._task(job)
             number, is_over = task["attempt"], JobStatus(task["status"]).is_over
@@ -626,7 +627,7 @@ class Client:
             # One that another will follow has printed what it had to, and one that could not start says why.
             has_output = task["started_at"] or reason == "START_FAILED" or (reason and not is_over)
             if (number > shown and has_output) or (is_over and not shown):
-                return int(number)
+                return int(number), is_over
             if is_over:
                 return None
             time.sleep(POLL)

@@ -33,7 +33,9 @@
 /// - 19: more lock files, an environment's Python version, extras and packages, a commit's tags, and the paths that an upload left out.
 /// - 20: a job avoids the GPUs that its packages cannot use, and the workers on which its tasks fail quickly. GPUs can be withheld.
 ///   Reserved GPUs are lent to other jobs. An attempt releases its GPUs before its upload, and workers prepare the next jobs.
-pub const FEATURE_LEVEL: u32 = 20;
+/// - 21: the stage of a running attempt. An attempt can give way before its command, a cancelled task never completes, and a worker's
+///   early deletion of files is an event.
+pub const FEATURE_LEVEL: u32 = 21;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
 /// applies each entry under the same rules.
@@ -129,3 +131,5 @@ pub const USABLE_GPUS_LEVEL: u32 = 20;
 pub const LENDING_LEVEL: u32 = 20;
 /// First feature level at which a job's transfers overlap with the commands of other jobs on its GPUs.
 pub const OVERLAP_LEVEL: u32 = 20;
+/// First feature level with the [stages](crate::model::AttemptStage) of attempts, and the other rules that [`FEATURE_LEVEL`] lists.
+pub const STAGES_LEVEL: u32 = 21;

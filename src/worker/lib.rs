@@ -18,6 +18,7 @@ mod metrics;
 pub mod output;
 mod pressure;
 pub mod project;
+pub mod room;
 pub mod shim;
 mod staging;
 mod stream;

@@ -20,6 +20,7 @@ class Disks(MachinesTest):
         self.bob.wait_for_state(job, "FAILED")
         self.assertEqual(self.bob.json("explain", job)["ended"], "DISK_FULL", script)
         self.assertIn("this job was its largest writer", self.bob.drigs("logs", job).stdout)
+        return job
 
     def test_only_the_largest_writer_is_stopped_and_its_user_can_clean_up(self):
         a, ann, bob = self.a, self.ann, self.bob
@@ -28,10 +29,13 @@ class Disks(MachinesTest):
         steady = ann.submit("--", "sh", "-c", script)
         ann.wait_for_output(steady, "started")
         self.stopped(careless.fill_unnamed("/tmp"))
-        self.stopped(careless.JOBS["preallocate"] + "; sleep 600")
+        filler = self.stopped(careless.JOBS["preallocate"] + "; sleep 600")
         self.stopped(f"{careless.TMP}{careless.FILES}; sleep 600")
         self.stopped("mkdir out; " + careless.JOBS["fill-artifacts"].replace("60", "600"))
         self.stopped("mkdir -p ~/.cache/huggingface; " + careless.keep_filling("~/.cache/huggingface/model", 600))
+
+        self.assertEqual(bob.drigs("events", "--job", filler).stdout.count("FILES_DELETED"), 1)
+        self.assertIn("its files were deleted early", bob.drigs("inspect", filler).stdout)
 
         a.wait_for_status(r"drigs-bob has \d+M in /var/lib/drigs-users/drigs-bob/.cache/huggingface")
         waiting = ann.submit("--", "true")
@@ -42,6 +46,19 @@ class Disks(MachinesTest):
         bob.run("sh", "-c", remedy.replace("PATH", "/var/lib/drigs-users/drigs-bob/.cache"))
         ann.wait_for_state(waiting, "COMPLETED")
         self.assertEqual(a.log.read_text().count("controller started"), 1)
+
+    def test_a_stopped_job_keeps_its_files_if_others_fill_the_disk(self):
+        script = "mkdir out; echo best >out/best; echo saved; until [ -e /tmp/go ]; do sleep 0.2; done; fallocate -l 70M next; sleep 600"
+        job = self.ann.submit(*WITH_RESULTS, "--", "sh", "-ec", script)
+        self.ann.wait_for_output(job, "saved")
+        self.a.shell("fallocate -l $(($(df -m --output=avail /var/lib | tail -1) - 75))M /var/lib/videos; sleep 1; touch /tmp/go")
+        self.ann.wait_for_state(job, "FAILED")
+        self.assertRegex(" ".join(self.ann.drigs("explain", job).stdout.split()), "DISK_FULL.*files remain on worker a")
+        # An eviction that began after the job was archived has ended once it has deleted this.
+        chunk = "/var/lib/drigs/worker/cache/owner/chunk"
+        for _ in range(2):
+            self.a.shell(f"mkdir -p $(dirname {chunk}); echo x >{chunk}; while [ -e {chunk} ]; do sleep 0.2; done")
+        self.assertEqual(self.ann.drigs("cp", "--from", "worker", f"{job}:out/best", "-").stdout, "best\n")
 
     def test_the_disk_is_watched_during_a_slow_eviction(self):
         # Opening this lock blocks every eviction.

@@ -248,6 +248,19 @@ class Accounts(DatasetTest):
         (self.worker.dir / "scratch/evicted").touch()
         self.assertEqual([self.got(busy), self.got(self.read("idle"))], [["busy"], ["idle"]])
 
+    def test_the_datasets_of_earlier_jobs_make_room_before_a_result_that_is_not_stored(self):
+        for name in "earlier", "next":
+            (self.dir / "rows").write_text(name)
+            (self.dir / "padding").write_bytes(os.urandom(1 << 20) * 8)
+            self.create(name, ".")
+        self.finish(self.read("earlier"))
+        unsaved = self.cluster.submit("--files", "rows", "--artifacts", "mistyped", *sh("head -c 16M /dev/zero >model.pt"))
+        self.finish(unsaved, "FAILED")
+        wait_for("the attempts to be archived", lambda: not any((self.worker.data / "attempts").iterdir()))
+        self.addCleanup(leave_free(self, 2 << 20).unlink)
+        self.assertEqual(self.got(self.read("next")), ["next"])
+        self.cluster.drigs("cp", f"{unsaved}:model.pt", "model.pt")
+
     def test_a_full_disk_leaves_no_part_of_a_dataset(self):
         (self.dir / "rows").write_text("stored")
         (self.dir / "large").write_bytes(os.urandom(1 << 20) * 8)

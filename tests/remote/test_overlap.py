@@ -1,5 +1,6 @@
 """A job's transfers overlap with other jobs' commands, and change no job's result."""
 
+import concurrent.futures
 import os
 import re
 import subprocess
@@ -71,13 +72,18 @@ class Uploads(OverlapTest):
         self.finish(dependent)
         wait_for("the copies to be deleted", lambda: not list(self.worker.data.glob("*/*/artifacts.tar")))
 
-    def test_a_job_that_only_uploads_leaves_its_node_idle_and_outlasts_a_cancellation(self):
+    def test_a_job_that_only_uploads_leaves_its_node_idle_and_can_be_cancelled_without_loss(self):
         with slow_link(self.worker):
             job = self.submit("--artifacts", "data", *sh(WRITE))
             self.wait_for_explanation(job, "GPUs are free")
             self.assertEqual(self.cluster.drigs("slurm", "sinfo", "-hn", self.worker.name, "-o", "%t").stdout, "idle\n")
+            self.assertEqual(self.tasks(job)[0]["stage"], "upload")
+            dependent = self.submit("-d", f"afterok:{job}", "--", "true")
             self.cluster.drigs("cancel", job)
-        self.finish(job)
+        self.finish(job, "CANCELLED")
+        self.finish(dependent, "FAILED")
+        self.cluster.drigs("cp", "--from", "store", f"{job}:data", "data")
+        self.assertEqual((self.dir / "data").stat().st_size, SIZE)
 
     def test_an_urgent_job_does_not_wait_for_a_checkpoint_and_the_resume_downloads_nothing(self):
         script = f"cd $DRIGS_CHECKPOINT_DIR; [ ! -e data ] || exit 0; {WRITE}; trap 'exit 1' TERM; echo saved; sleep 1000 & wait"
@@ -131,13 +137,22 @@ class Handovers(OverlapTest):
             job = self.cold_job()
             begun = wait_for("the download", self.partial)
             dependent = self.submit("-d", f"afterany:{job}", "--", "true")
-            self.finish(self.submit("--", "true"))
             other = self.occupy()
             self.assertIn("other jobs got its GPUs", self.cluster.drigs("events", "--job", job).stdout)
             self.assertEqual((self.status(job), self.status(dependent), self.partial()), ("QUEUED", "PENDING", begun))
+            self.assertIn("gave way to other jobs", self.explain(job))
+            self.assertIn("has not started yet", self.cluster.error("logs", job))
+            pool = concurrent.futures.ThreadPoolExecutor()
+            in_python = pool.submit(lambda: list(self.client.logs(str(job), follow=True)))
+            over_http = pool.submit(self.http, "GET", f"/v1/jobs/{job}/logs?follow=true")
+            in_shell = pool.submit(self.cluster.drigs, "logs", "-f", job)
         self.preparation(job)
         self.assertLess(self.received_for(["cancel", other], job), 0.05 * SIZE)
         self.assertEqual(self.got(job), [f"x {SIZE}"])
+        line = f"got x {SIZE}"
+        self.assertEqual((in_python.result(), in_shell.result().stdout), ([line], f"{line}\n"))
+        self.assertNotIn("PREEMPTED", in_shell.result().stderr)
+        self.assertIn(line, str(over_http.result()))
 
     def test_a_job_that_handed_over_runs_once_after_a_crash_of_the_leader_or_the_agent(self):
         for daemon in self.cluster.controllers[0], self.worker:
@@ -162,6 +177,29 @@ class Handovers(OverlapTest):
             ((partial, _),) = self.partial()
             self.cluster.drigs("cancel", job)
         wait_for("the download to be deleted", lambda: not partial.parent.exists())
+
+
+class GivingWay(OverlapTest):
+    def test_a_short_job_in_a_long_setup_gives_way_and_runs_later(self):
+        self.worker = self.add_worker("--gpus", "simulated:2xT4", has_tools=False)
+        first, wide = self.occupy(), self.cluster.submit("-G", "2", *on(self.worker), "--", "touch", "/var/tmp/wide")
+        short = self.submit("-t", "5m", "--setup", f"echo in setup; {until_exists('wide')}", *sh("echo got $DRIGS_ATTEMPT"))
+        self.wait_for_explanation(short, "its time limit of 5m begins after its setup")
+        self.assertRegex(self.cluster.drigs("inspect", short).stdout, r"(?s)STAGE.*setup")
+        self.cluster.drigs("cancel", first)
+        self.finish(wide)
+        self.assertEqual((self.got(short), self.tasks(short)[0]["failures"]), (["2"], 0))
+
+    def test_a_reservation_names_the_jobs_in_its_way_and_preempts_those_that_allow_it(self):
+        self.worker = self.add_worker("--gpus", "simulated:3xT4", has_tools=False)
+        ending, staying, preemptible = self.occupy("-t", "20m"), self.occupy(), self.occupy("--preemptible", "--grace", "2h")
+        wait_for("the starts", lambda: all(self.status(it) == "RUNNING" for it in (ending, staying, preemptible)))
+        flags = ["--workers", self.worker.name, "--users", "bob", "--from", "now+1h", "--for", "1h"]
+        said = self.cluster.drigs("reservation", "create", "demo", *flags, token=self.cluster.secret)
+        outcomes = re.findall(r"job (\d+) of ann has 1 task in the way; it (is preemptible|keeps running)", said.stderr)
+        self.assertEqual(outcomes, [(str(staying), "keeps running"), (str(preemptible), "is preemptible")])
+        wait_for("the preemption", lambda: self.status(preemptible) == "QUEUED")
+        self.assertEqual([self.status(it) for it in (ending, staying)], ["RUNNING"] * 2)
 
 
 class Preparations(OverlapTest):

@@ -116,7 +116,11 @@ pub enum Command {
     DrainWorker {},
     ChangeTokens(serde::de::IgnoredAny),
     ChangeLab(serde::de::IgnoredAny),
-    RaiseFeatureLevel {},
+    RaiseFeatureLevel {
+        level: u32,
+    },
+    SetStage {},
+    RecordDeletion {},
     SetCapabilities {},
     SetRenewers {},
     DropRunLease {},

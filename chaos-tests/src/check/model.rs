@@ -105,6 +105,7 @@ pub struct Model {
     /// The id before that of the next job.
     last_job: u64,
     gc_epoch: u64,
+    level: u32,
     now: u64,
     index: u64,
 }
@@ -114,6 +115,8 @@ const MAX_CLUSTER_FAILURES: u64 = 16;
 const JOB_ID_STEP: u64 = 1_000_000;
 /// What a restore adds to the epoch of garbage collection.
 const GC_EPOCH_STEP: u64 = 1 << 20;
+/// The feature level from which a cancelled task never completes.
+const FINAL_CANCEL_LEVEL: u32 = 21;
 const MAX_WAITING: usize = 256;
 const CLUSTER_FAILURES: [&str; 5] =
     ["NODE_LOST", "PREEMPTED", "GPU_FAULT", "SUPERVISOR_LOST", "GANG_FAILED"];
@@ -136,8 +139,10 @@ impl Model {
             Command::CancelTasks { target } => self.cancel(*target)?,
             Command::HoldJob { job } => self.unfinished(*job)?.held = true,
             Command::ReleaseJob { job } => self.unfinished(*job)?.held = false,
+            Command::RaiseFeatureLevel { level } => self.level = self.level.max(*level),
             Command::SetPriority {}
-            | Command::RaiseFeatureLevel {}
+            | Command::SetStage {}
+            | Command::RecordDeletion {}
             | Command::SettleWorker {}
             | Command::DrainWorker {}
             | Command::ChangeTokens(_)
@@ -511,8 +516,9 @@ impl Model {
         let first = ends.min_by_key(|end| (rank(end), end.index)).expect("an attempt has a part");
         let (reason, stop) = (first.ending.reason.clone(), attempt.stop);
         let retries = self.jobs[&id.task.job].retries;
+        let is_cancelled = stop == Some(Stop::Cancelled) && self.level >= FINAL_CANCEL_LEVEL;
         let task = self.task(id.task);
-        task.status = task.after(&reason, stop, retries);
+        task.status = task.after(if is_cancelled { "USER" } else { &reason }, stop, retries);
         self.jobs.get_mut(&id.task.job).expect("a task has a job").clear_hold_if_finished();
     }
 

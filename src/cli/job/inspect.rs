@@ -13,7 +13,7 @@ use crate::{
 use drigs_client::api::{EndingView, GpuView, JobDetail, TargetRef, TaskView, WorkerView};
 use drigs_client::spec::shell_entrypoint;
 use drigs_core::model::{
-    Backend, JobSpec, Layout, LostAfter, Sweep, Timestamp, counted, submit_context,
+    AttemptStage, Backend, JobSpec, Layout, LostAfter, Sweep, Timestamp, counted, submit_context,
 };
 
 #[derive(Args, Clone, Debug)]
@@ -400,6 +400,12 @@ fn tasks(
             |task| if screen.is_wide() { task.gpus.join(",") } else { gpu_names(task, gpus) },
         )
         .column("~END", |task| Cell::optional(task.ended.as_ref().map(outcome)))
+        .when(
+            tasks.iter().any(|it| {
+                it.stage.as_deref().is_some_and(|it| it != AttemptStage::Command.as_str())
+            }),
+        )
+        .column("STAGE", |task| Cell::optional(task.stage.as_ref()))
         .when(sweep.is_some())
         .column("~VALUES", values)
         .draw(screen)

@@ -230,12 +230,18 @@ pub async fn reserve(args: ReserveArgs, session: &mut Session<'_>) -> Result<(),
     }
     let users = args.users.iter().map(|user| UserName::from(user.as_str())).into_set();
     let booking = Reservation { workers, users, from, until };
+    // Afterwards, the preemptible jobs may already be gone.
+    let conflicts = super::conflicts::find(&booking, session).await?;
     session.api.change_rules(RuleChange::Book { name: name.clone(), booking }).await?;
     let screen = &mut session.screen;
     let (from, until) = (screen.time(from), screen.time(until));
     let workers = args.workers.join(", ");
     screen.note(format!("reserved {workers} as {name}, from {from} until {until}"));
-    session.screen.report(&serde_json::json!({ "reservation": name, "done": "reserved" }))
+    conflicts.iter().for_each(|it| screen.note(&it.line));
+    let tasks = Vec::from_iter(conflicts.iter().flat_map(|it| &it.tasks));
+    session
+        .screen
+        .report(&serde_json::json!({ "reservation": name, "done": "reserved", "conflicts": tasks }))
 }
 
 async fn worker_id(name: &str, session: &Session<'_>) -> Result<WorkerId, Failure> {

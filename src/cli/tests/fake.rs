@@ -214,6 +214,8 @@ const GANG: u32 = 50;
 
 pub fn task(index: u32, status: TaskState) -> TaskView {
     TaskView {
+        stage: None,
+        latest_end: None,
         parameters: Default::default(),
         results: None,
         task_id: format!("14.{index}"),

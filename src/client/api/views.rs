@@ -126,6 +126,12 @@ pub struct TaskView {
     /// What the task's last attempt wrote to `$DRIGS_RESULTS_FILE`, once the task has finished.
     #[serde(default, skip_serializing_if = "is_default")]
     pub results: Option<Results>,
+    /// What a running task is doing: `setup`, `command` or `upload`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub stage: Option<String>,
+    /// When the command of a running task with a time limit has ended at the latest, including its grace period.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub latest_end: Option<Timestamp>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

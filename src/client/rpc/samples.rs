@@ -221,6 +221,8 @@ pub fn page() -> JobPage {
 
 fn task() -> TaskView {
     TaskView {
+        stage: None,
+        latest_end: None,
         task_id: "12.3".into(),
         index: 3,
         status: TaskState::Recovering,

@@ -108,6 +108,15 @@ pub struct Report {
     pub activities: Vec<(AttemptId, String)>,
     /// The directory names of the datasets whose download will still take long.
     pub slow_datasets: Vec<String>,
+    /// While there are slow datasets: the directory names of the complete ones.
+    #[doc(hidden)]
+    pub complete_datasets: Vec<String>,
+    /// The running attempts that are still in their setup.
+    #[doc(hidden)]
+    pub in_setup: Vec<AttemptId>,
+    /// The finished attempts whose only copy of their files the worker has recently deleted. Each is listed in many reports.
+    #[doc(hidden)]
+    pub deleted: Vec<AttemptId>,
 }
 
 /// A message from a controller to a worker.

@@ -14,8 +14,9 @@ use drigs_client::api::{
     WorkerView,
 };
 use drigs_core::model::{
-    Attempt, Bytes, Collect as _, Ending, Gpu, GpuHealth, GpuUsage, Job, JobId, Link, Millis, Mode,
-    Task, TaskId, TaskState, TaskStatus, Timestamp, Token, TokenName, VramGuard, Worker, WorkerId,
+    Attempt, Bytes, Collect as _, Deadline, Ending, Gpu, GpuHealth, GpuUsage, Job, JobId, Link,
+    Millis, Mode, Task, TaskId, TaskState, TaskStatus, Timestamp, Token, TokenName, VramGuard,
+    Worker, WorkerId,
 };
 use drigs_core::scheduler::{MeasuredVram, Reasons, View};
 use drigs_core::state::{State, TaskCounts};
@@ -135,11 +136,13 @@ fn ending(ending: &Ending) -> EndingView {
 /// Summarizes a task that has had at least one attempt.
 pub fn task(state: &State, id: TaskId, task: &Task) -> TaskView {
     let (attempt, last): (Option<&Attempt>, Option<&Ending>) = match &task.status {
-        TaskStatus::Queued { last, .. } => (None, last.as_ref()),
+        // Released clients take an attempt with an outcome for one with output.
+        TaskStatus::Queued { last, .. } => (None, last.as_ref().filter(|_| !task.has_given_way())),
         TaskStatus::Active(attempt) => (Some(attempt), None),
         TaskStatus::Ended { attempt, ending } => (attempt.as_ref(), Some(ending)),
     };
     let parts = || attempt.into_iter().flat_map(|attempt| &attempt.parts);
+    let deadline = || Some(task.attempt()?.deadline(&state.jobs.get(&id.job)?.spec));
     TaskView {
         task_id: id.to_string(),
         index: id.index,
@@ -161,6 +164,11 @@ pub fn task(state: &State, id: TaskId, task: &Task) -> TaskView {
         ended: last.map(ending),
         parameters: Default::default(),
         results: attempt.filter(|_| last.is_some()).and_then(Attempt::results).cloned(),
+        stage: task.attempt().and_then(Attempt::stage).map(|it| it.to_string()),
+        latest_end: match deadline() {
+            Some(Deadline::At(at)) => Some(at),
+            Some(Deadline::In(_) | Deadline::Unknown) | None => None,
+        },
     }
 }
 
@@ -181,6 +189,8 @@ pub fn waiting_task(id: TaskId, status: TaskState) -> TaskView {
         ended: None,
         parameters: Default::default(),
         results: None,
+        stage: None,
+        latest_end: None,
     }
 }
 

@@ -7,10 +7,10 @@ use super::{autoscaler, left_out};
 use crate::workers::lease::{Lease, Leases};
 use drigs_core::level::WORKER_FAULTS_LEVEL;
 use drigs_core::model::{
-    AllocatedNode, Assignment, Attempt, AttemptId, AttemptReport, Backend, BlobChange, BlobKind,
-    Capabilities, Collect as _, EndReason, Hold, Job, JobSpec, LostAfter, Master, Millis, Part,
-    PartStatus, Phase, RenewalGrant, RunLease, Sort as _, StopReason, Timestamp, Worker, WorkerId,
-    submit_context,
+    AllocatedNode, Assignment, Attempt, AttemptId, AttemptReport, AttemptStage, Backend,
+    BlobChange, BlobKind, Capabilities, Collect as _, EndReason, Hold, Job, JobSpec, LostAfter,
+    Master, Millis, Part, PartStatus, Phase, RenewalGrant, RunLease, Sort as _, StopReason,
+    Timestamp, Worker, WorkerId, submit_context,
 };
 use drigs_core::scheduler::{
     Destinations, Planner, View, handover, has_other_gpus, may_try_elsewhere,
@@ -171,6 +171,30 @@ pub(crate) fn release_commands(
         (since_exit >= RELEASE_DELAY || has_results && !is_awaited)
             .then_some(Command::ReleasePart { attempt: id, worker, epoch })
     });
+    commands.filter(|command| state.counters.feature_level >= command.level()).collect()
+}
+
+/// Returns the commands that record the stages of a worker's running attempts. They must follow the commands that start those.
+pub fn stage_commands(
+    state: &State,
+    worker: WorkerId,
+    reports: &[AttemptReport],
+    in_setup: &[AttemptId],
+) -> Vec<Command> {
+    let commands =
+        reports.iter().filter_map(|AttemptReport { attempt: id, phase, .. }| {
+            let stage = match phase {
+                Phase::Running if in_setup.contains(id) => AttemptStage::Setup,
+                Phase::Running => AttemptStage::Command,
+                Phase::Uploading(_) => AttemptStage::Upload,
+                Phase::Ended(_) => return None,
+            };
+            let attempt = state.live_attempt(*id)?;
+            let part = attempt.part_on(worker).filter(|it| it.is_live() && it.stage != stage)?;
+            // An attempt that gives way uses no retry, even if its command starts before the stop arrives.
+            (attempt.stop.is_none() || part.stage != AttemptStage::Setup)
+                .then_some(Command::SetStage { attempt: *id, worker, stage })
+        });
     commands.filter(|command| state.counters.feature_level >= command.level()).collect()
 }
 

@@ -56,7 +56,13 @@ impl OutputReader {
         }
         let is_wanted = |it: &&Attempt| request.attempt.is_none_or(|wanted| wanted == it.number);
         let Some(latest) = last_attempt(&row).filter(is_wanted) else {
-            return self.find_output(&request, row.attempts).await;
+            let number = request.attempt.unwrap_or(row.attempts);
+            return match self.find_output(&request, row.attempts).await {
+                Err(error) if error.kind == ErrorKind::NotFound && row.never_started(number) => {
+                    without_output(&request)
+                }
+                opened => opened,
+            };
         };
         match self.open_latest(latest, &request).await {
             // The latest attempt has not started, so fall back to an earlier one.
@@ -236,10 +242,7 @@ impl OutputReader {
             (PartStatus::Assigned, Some(_)) => {
                 not_found(format!("attempt {id} has not started on worker {worker} yet"))
             }
-            (PartStatus::Ended(_), None) => {
-                let message = format!("attempt {id} never started, so it has no output");
-                ApiError::new(ErrorKind::Conflict, message)
-            }
+            (PartStatus::Ended(_), None) => never_started(id),
             (PartStatus::Running | PartStatus::Ended(_), _) => {
                 not_found(format!("worker {worker} no longer has the output of attempt {id}"))
             }
@@ -340,6 +343,27 @@ pub(crate) fn last_attempt(row: &Task) -> Option<&Attempt> {
 
 fn not_found(what: String) -> ApiError {
     ApiError::new(ErrorKind::NotFound, what)
+}
+
+/// Answers a request for an attempt that ended before it started, or for a task whose last attempt did.
+fn without_output(request: &LogRequest) -> Result<LogStream, ApiError> {
+    let Some(number) = request.attempt else { return Err(not_started(request.task)) };
+    let attempt = AttemptId { task: request.task, number };
+    match request.follow {
+        // After an error, a client that follows the output would wait for this attempt to start.
+        true => Ok(single_chunk(LogChunk {
+            attempt,
+            offset: 0,
+            bytes: Vec::new(),
+            dropped: 0,
+            times: Vec::new(),
+        })),
+        false => Err(never_started(attempt)),
+    }
+}
+
+fn never_started(id: AttemptId) -> ApiError {
+    ApiError::new(ErrorKind::Conflict, format!("attempt {id} never started, so it has no output"))
 }
 
 fn not_started(task: TaskId) -> ApiError {

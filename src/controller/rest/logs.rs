@@ -173,7 +173,12 @@ async fn wait_for_start(api: &dyn Api, task: TaskId) -> Result<(), ApiError> {
         api.allows(Role::Viewer, "read output")?;
         if !matches!(
             task_state(api, task).await?,
-            Some(TaskState::Pending | TaskState::Queued | TaskState::Scheduled)
+            Some(
+                TaskState::Pending
+                    | TaskState::Queued
+                    | TaskState::Scheduled
+                    | TaskState::Recovering
+            )
         ) {
             return Ok(());
         }

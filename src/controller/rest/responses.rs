@@ -134,6 +134,11 @@ pub struct Task {
     pub results: std::collections::BTreeMap<String, String>,
     /// Why the task's results file was rejected.
     pub results_error: Option<String>,
+    /// What a running task is doing: `setup`, `command` or `upload`.
+    pub stage: Option<String>,
+    /// When the command of a running task with a time limit has ended at the latest, including its grace period.
+    #[schema(format = DateTime)]
+    pub latest_end: Option<String>,
 }
 
 /// A machine that runs jobs.
@@ -338,6 +343,8 @@ impl From<TaskView> for Task {
             parameters: task.parameters,
             results: results.values,
             results_error: results.error,
+            stage: task.stage,
+            latest_end: task.latest_end.map(timestamp),
         }
     }
 }

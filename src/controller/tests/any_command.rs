@@ -309,6 +309,9 @@ fn leader() -> impl Strategy<Value = Command> {
         1 => (attempt_id(), worker_id(), epoch())
             .prop_map(|(attempt, worker, epoch)| Command::ReinstateAttempt { attempt, worker, epoch }),
         1 => (attempt_id(), worker_id()).prop_map(|(attempt, worker)| Command::DropRunLease { attempt, worker }),
+        3 => (attempt_id(), worker_id(), prop::sample::select(drigs_core::model::AttemptStage::ALL.to_vec()))
+            .prop_map(|(attempt, worker, stage)| Command::SetStage { attempt, worker, stage }),
+        1 => (attempt_id(), worker_id()).prop_map(|(attempt, worker)| Command::RecordDeletion { attempt, worker }),
         3 => (attempt_id(), worker_id()).prop_map(|(attempt, worker)| Command::ReleasePart { attempt, worker, epoch: Epoch(1) }),
         1 => (worker_id(), amount(), amount(), prop::collection::vec((amount(), amount().prop_map(Millis)), 0..3))
             .prop_map(|(worker, connection, length, fenced)| Command::RecordSilence {

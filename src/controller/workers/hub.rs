@@ -22,7 +22,7 @@ use crate::{
     history::{job_metrics::LiveMetrics, meter::Meter},
     leadership::{reconcile, term::Term},
     logs::log_broker::LogBroker,
-    workers::{assignment_limit, path_queries::PathQueries},
+    workers::{assignment_limit, deletions, path_queries::PathQueries},
 };
 use drigs_client::api::{Answer, Api};
 use drigs_client::rpc::{
@@ -36,7 +36,10 @@ use drigs_core::model::{
     Timestamp, TokenChange, TokenHash, TokenName, WorkerId,
     lineage::{Relation, relation},
 };
-use drigs_core::scheduler::{handover::Handover, preparation};
+use drigs_core::scheduler::{
+    handover::{Datasets, Handover},
+    preparation,
+};
 use drigs_core::state::{Command, Event, Rejection, State};
 
 /// The worker sessions of this controller.
@@ -64,7 +67,7 @@ pub struct ConnectedWorker {
     pub(crate) host: Option<HostStatus>,
     /// See [`Report::activities`].
     activities: Vec<(AttemptId, String)>,
-    slow_datasets: Vec<String>,
+    datasets: Datasets,
     /// The last handover that the worker was asked for, and when.
     handover: Option<(Handover, Instant)>,
     outbound: mpsc::Sender<ControllerMessage>,
@@ -123,10 +126,10 @@ impl Sessions {
         })
     }
 
-    pub(crate) fn slow_datasets(&self) -> Vec<(WorkerId, Vec<String>)> {
+    pub(crate) fn slow_datasets(&self) -> Vec<(WorkerId, Datasets)> {
         let all = self.live.lock();
-        let slow = all.iter().filter(|(_, live)| !live.slow_datasets.is_empty());
-        slow.map(|(id, live)| (*id, live.slow_datasets.clone())).collect()
+        let slow = all.iter().filter(|(_, live)| !live.datasets.slow.is_empty());
+        slow.map(|(id, live)| (*id, live.datasets.clone())).collect()
     }
 
     pub(crate) fn hand_over(&self, worker: WorkerId, handover: Handover) {
@@ -208,7 +211,7 @@ impl Sessions {
             clock_ahead: clock_ahead(&hello),
             host: None,
             activities: Vec::new(),
-            slow_datasets: Vec::new(),
+            datasets: Datasets::default(),
             handover: None,
             outbound: outbound.clone(),
         };
@@ -499,6 +502,12 @@ impl Session {
             let mut commands = Vec::from_iter(vacancy);
             commands.extend(reconcile::warning_commands(state, self.worker, &report.warnings));
             commands.extend(reconcile::commands_for(state, self.worker, &report.attempts));
+            commands.extend(reconcile::stage_commands(
+                state,
+                self.worker,
+                &report.attempts,
+                &report.in_setup,
+            ));
             commands.extend(reconcile::release_commands(state, self.worker, &report.releasable));
             commands.extend(reconcile::unpausable_commands(state, self.worker, &report.unpausable));
             commands.extend(reconcile::room_commands(
@@ -512,6 +521,7 @@ impl Session {
             commands
         });
         commands.extend(self.hub.successors(self.worker, &commands).unwrap_or_default());
+        commands.extend(deletions::commands(raft, self.worker, &report.deleted, &sent.deletions));
         self.clock.correct_end_times(&mut commands);
         if let Some(gpus) = &report.gpus
             && raft
@@ -526,6 +536,7 @@ impl Session {
             warn!(%error, "cannot commit a worker's report; the worker will resend it");
             return true;
         }
+        sent.deletions.clone_from(&report.deleted);
         let is_open = self.send_assignments(sent).await;
         self.hub.raft.read(|state| self.hub.metrics.record(state, self.worker, &report.metrics));
         if !report.usage.is_empty() {
@@ -625,7 +636,8 @@ impl Session {
             live.last_report = Instant::now();
             live.host.clone_from(&report.host);
             live.activities.clone_from(&report.activities);
-            live.slow_datasets.clone_from(&report.slow_datasets);
+            live.datasets.slow.clone_from(&report.slow_datasets);
+            live.datasets.complete.clone_from(&report.complete_datasets);
             if !report.slow_datasets.is_empty() {
                 self.hub.slow_download.notify_one();
             }
@@ -660,6 +672,8 @@ struct Sent {
     version: Option<u64>,
     deleted_jobs: IndexSet,
     attempts: Vec<AttemptId>,
+    /// [`Report::deleted`] of the last committed report.
+    deletions: Vec<AttemptId>,
 }
 
 fn records_leases(state: &State) -> bool {

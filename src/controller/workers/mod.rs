@@ -3,6 +3,7 @@
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub(crate) mod assignment_limit;
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
+mod deletions;
 pub mod failover;
 pub(crate) mod fencing;
 pub(crate) mod hub;

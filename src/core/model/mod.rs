@@ -34,6 +34,7 @@ pub use self::attempts::failover::{
 pub use self::attempts::quick_failures::QuickFailures;
 pub use self::attempts::refusal::{Findings, Refusals};
 pub use self::attempts::results::Results;
+pub use self::attempts::stage::{AttemptStage, Deadline};
 pub use self::attempts::state_set::StateSet;
 pub use self::check::constraints::MAX_LISTED_WORKERS;
 pub use self::check::notify::check_address;

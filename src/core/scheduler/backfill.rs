@@ -3,7 +3,7 @@
 //! The first queued job that must wait for resources reserves the workers on which it will fit soonest. These are found from the
 //! time limits of running attempts or, without limits, by the fewest attempts that must end.
 //!
-//! A later job may start on reserved workers only if it leaves enough for the waiting job, or reaches its time limit before that
+//! A later job may start on reserved workers only if it leaves enough for the waiting job, or reaches its deadline before that
 //! job can start. One reservation at a time is enough: its job eventually starts, and the next job then gets the reservation.
 //! [Lending](super::lending) has the exceptions.
 
@@ -114,6 +114,10 @@ impl Reservation {
         let at = chosen.iter().map(|it| it.at).collect::<Option<Vec<_>>>();
         let at = at.and_then(|times| times.into_iter().max());
         Reservation { job, at, estimates: chosen.into_iter().map(|it| (it.slot, it)).into_map() }
+    }
+
+    pub fn slots(&self) -> Vec<Slot> {
+        self.estimates.keys().copied().collect()
     }
 
     pub fn summary(&self) -> Reserved {

@@ -2,8 +2,8 @@
 
 use crate::{
     model::{
-        AttemptId, Bytes, Epoch, Gpu, GpuGrant, GpuSet, JobId, JobSpec, MilliCpus, Millis,
-        QueueName, Request, Slice, StopReason, Timestamp, UserName, Worker, WorkerId,
+        AttemptId, Bytes, Deadline, Epoch, Gpu, GpuGrant, GpuSet, JobId, MilliCpus, Millis,
+        QueueName, Request, Slice, UserName, Worker, WorkerId,
     },
     scheduler::{
         MeasuredVram, View,
@@ -69,16 +69,8 @@ pub(super) struct Allocation {
     pub grace: Millis,
     /// Set if the attempt is a [loan](super::lending).
     pub lender: Option<JobId>,
-}
-
-/// The latest time at which an attempt ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Deadline {
-    Unknown,
-    At(Timestamp),
-    /// The attempt will end within this duration, but the moment from which it counts is not fixed yet. The duration is the time
-    /// limit of an attempt that has not started, or the grace period of one that is being stopped.
-    In(Millis),
+    /// The waiting job whose reserved resources the attempt holds, until the attempt begins its command.
+    pub early_lender: Option<JobId>,
 }
 
 impl Capacity {
@@ -321,26 +313,6 @@ impl Resources {
     }
 }
 
-impl Deadline {
-    pub fn until(self, now: Timestamp) -> Option<Timestamp> {
-        match self {
-            Deadline::Unknown => None,
-            Deadline::At(at) => Some(at.max(now)),
-            Deadline::In(length) => Some(now + length),
-        }
-    }
-
-    pub fn new(spec: &JobSpec, started: Option<Timestamp>, stop: Option<StopReason>) -> Deadline {
-        match (stop, spec.time_limit, started) {
-            (Some(StopReason::Preempted), _, _) => Deadline::In(spec.max_stop_time()),
-            (Some(_), _, _) => Deadline::In(spec.stop.grace),
-            (None, None, _) => Deadline::Unknown,
-            (None, Some(limit), None) => Deadline::In(limit),
-            (None, Some(limit), Some(started)) => Deadline::At(started + limit),
-        }
-    }
-}
-
 /// Returns the resources that each attempt holds on a worker. Attempts that are only queued there hold none and are omitted.
 pub(super) fn allocations(state: &State, id: WorkerId) -> Vec<Allocation> {
     let Some(worker) = state.workers.get(&id) else { return Vec::new() };
@@ -354,9 +326,10 @@ pub(super) fn allocations(state: &State, id: WorkerId) -> Vec<Allocation> {
             queue: job.spec.queue.clone(),
             user: job.user.clone(),
             resources: Resources::from_slice(&part.slice, worker, &job.spec.request),
-            deadline: Deadline::new(&job.spec, attempt.started_at, attempt.stop),
+            deadline: attempt.deadline(&job.spec),
             grace: job.spec.max_stop_time(),
-            lender: attempt.lender,
+            lender: attempt.lender.filter(|_| job.spec.preemptible),
+            early_lender: attempt.lender.filter(|_| attempt.is_before_command()),
         })
     };
     state.attempts_on(id).filter_map(allocation).collect()

@@ -7,7 +7,7 @@ use std::{
 
 use super::{
     Plan, View,
-    capacity::{Allocation, Deadline, Resources},
+    capacity::{Allocation, Resources},
     class::ClassId,
     fair_share::RecentUsage,
     feasibility::Pinned,
@@ -22,7 +22,11 @@ use super::{
     time_window::TimeWindow,
 };
 use crate::{
-    model::{AttemptId, Job, JobId, Placement, QueueOrder, Slice, TaskId, Timestamp, WorkerId},
+    level::STAGES_LEVEL,
+    model::{
+        AttemptId, Deadline, Job, JobId, Millis, Placement, QueueOrder, Slice, TaskId, Timestamp,
+        WorkerId,
+    },
     state::State,
 };
 
@@ -110,8 +114,19 @@ impl<'a> Context<'a> {
         held.lender.is_some_and(|lender| {
             lender == head.id || (held.attempt.task.job != head.id && is_ahead())
         }) && head.avoid.is_none()
-            && !self.uses_utility()
-            && self.state.policy().preemptions > 0
+            && self.reclaims_loans()
+    }
+
+    fn reclaims_loans(&self) -> bool {
+        !self.uses_utility() && self.state.policy().preemptions > 0
+    }
+
+    /// Whether `held` [gives way](super::give_way) if it would delay `lender`. A loan is reclaimed instead.
+    pub fn may_give_way(&self, lender: JobId, held: &Allocation) -> bool {
+        held.early_lender == Some(lender)
+            && !(held.lender.is_some() && self.reclaims_loans())
+            && !self.stopping.contains(&held.attempt)
+            && self.state.counters.feature_level >= STAGES_LEVEL
     }
 
     /// Whether the policy orders jobs by their expected remaining GPU time instead of by priority.
@@ -165,7 +180,8 @@ impl<'a> Context<'a> {
     /// tasks placed in this scheduling round.
     ///
     /// If `except` is a job, the result leaves out that job's user's attempts in the same queue that are at least as large as the
-    /// job. Tasks placed in this round are never left out. The loans that `head` may reclaim count as stopping.
+    /// job. Tasks placed in this round are never left out. The loans that `head` may reclaim count as stopping, and the attempts
+    /// that would give way to it count as ended.
     pub fn held_on(
         &self,
         slot: Slot,
@@ -183,11 +199,14 @@ impl<'a> Context<'a> {
         };
         let all = self.fleet.allocations(self.state, slot).iter();
         let is_loan = |held: &Allocation| head.is_some_and(|head| self.may_reclaim(head, held));
-        let others =
-            all.filter(|held| is_loan(held) || except.is_none_or(|job| !could_replace(job, held)));
+        let gives_way = |held: &Allocation| head.is_some_and(|it| self.may_give_way(it.id, held));
+        let others = all.filter(|held| {
+            is_loan(held) || gives_way(held) || except.is_none_or(|job| !could_replace(job, held))
+        });
         let runs = others.map(|held| {
             let leaves = self.stopping.contains(&held.attempt) || is_loan(held);
             let leaves = leaves.then_some(Deadline::In(held.grace));
+            let leaves = leaves.or(gives_way(held).then_some(Deadline::In(Millis(0))));
             (leaves.unwrap_or(held.deadline).until(now), held.resources)
         });
         runs.chain(planned.map(|(end, resources)| (end.until(now), *resources))).collect()
@@ -213,6 +232,13 @@ impl<'a> Context<'a> {
         self.placed.entry(id).or_default().insert(task.index);
         let revision = job.revision;
         self.plan.placements.push(Placement { task, slices, prefetch, revision, pinned, lender });
+    }
+
+    /// Adds a preemption to the plan.
+    pub fn preempt(&mut self, attempt: AttemptId) {
+        if self.stopping.insert(attempt) {
+            self.plan.preemptions.push(attempt);
+        }
     }
 
     pub fn is_budget_spent(&self) -> bool {

@@ -1,11 +1,14 @@
 //! A handover gives the GPUs of an attempt that waits for a slow download to later tasks. Its own task keeps its place in the queue,
 //! and the download continues.
+//!
+//! Only a task's first attempt hands over, so that the task makes progress. It does so only for tasks that have much less to fetch,
+//! because the GPUs would otherwise stay idle.
 
 use super::{Planner, Scenario, View, lending::is_short, order::priority};
 use crate::{
     model::{
-        AttemptId, EndReason, Ending, Job, PartStatus, Placement, Slice, StateSet, TaskState,
-        WorkerId,
+        AttemptId, DatasetSource, EndReason, Ending, Job, PartStatus, Placement, Slice, StateSet,
+        TaskState, WorkerId,
     },
     state::{Command, State, Target},
 };
@@ -21,11 +24,20 @@ pub struct Handover {
     pub placements: Vec<Placement>,
 }
 
-/// Returns the attempts on `worker` that could hand over, because they wait for one of the `slow` datasets.
-pub fn stalled(state: &State, worker: WorkerId, slow: &[String]) -> Vec<AttemptId> {
+/// The [directory names](crate::model::Dataset::directory_name) of a worker's datasets.
+#[derive(Clone, Debug, Default)]
+pub struct Datasets {
+    /// Those whose download will still take long.
+    pub slow: Vec<String>,
+    pub complete: Vec<String>,
+}
+
+/// Returns the attempts on `worker` that could hand over, because they wait for a slow dataset.
+pub fn stalled(state: &State, worker: WorkerId, datasets: &Datasets) -> Vec<AttemptId> {
     let waits = |id: &AttemptId| {
         let job = state.jobs.get(&id.task.job).filter(|it| it.hold.is_none());
-        job.is_some_and(|job| needs_any(job, slow)) && unstarted(state, *id).is_some()
+        job.is_some_and(|job| id.number == job.attempt_base + 1 && datasets.delays(job))
+            && unstarted(state, *id).is_some()
     };
     let mut found = Vec::from_iter(state.attempts_on(worker).filter(waits));
     found.dedup_by_key(|it| it.task.job);
@@ -47,13 +59,13 @@ pub fn requeue(state: &State, id: AttemptId, ending: &Ending) -> Option<Command>
 }
 
 /// Returns a handover for one of the [`stalled`] attempts, if other tasks can use its GPUs now.
-pub fn find(scenario: Scenario, worker: WorkerId, slow: &[String]) -> Option<Handover> {
+pub fn find(scenario: Scenario, worker: WorkerId, datasets: &Datasets) -> Option<Handover> {
     let Scenario { state, planner, view, .. } = scenario;
     let mut state = state?;
     state.rebuild();
     state.advance(view.now);
-    stalled(&state, worker, slow).into_iter().find_map(|attempt| {
-        let placements = successors(state.clone(), planner.fork(), &view, attempt, slow)?;
+    stalled(&state, worker, datasets).into_iter().find_map(|attempt| {
+        let placements = successors(state.clone(), planner.fork(), &view, attempt, datasets)?;
         Some(Handover { attempt, placements })
     })
 }
@@ -63,17 +75,19 @@ fn successors(
     mut planner: Planner,
     view: &View,
     attempt: AttemptId,
-    slow: &[String],
+    datasets: &Datasets,
 ) -> Option<Vec<Placement>> {
     let Slice { worker, epoch, gpus, .. } = unstarted(&state, attempt)?.clone();
-    let rank = priority(&state, state.jobs.get(&attempt.task.job)?);
+    let own = state.jobs.get(&attempt.task.job)?;
+    let (rank, download) = (priority(&state, own), datasets.missing(own).0);
     let ending = Ending::new(EndReason::Preempted, view.now);
     state.apply(requeue(&state, attempt, &ending)?).ok()?;
     state.apply(Command::EndPart { attempt, worker, epoch, ending }).ok()?;
 
     // A long job on some of the GPUs would leave the others reserved and idle.
     let suits = |state: &State, job: &Job| {
-        !needs_any(job, slow)
+        !datasets.delays(job)
+            && matches!(datasets.missing(job), (bytes, false) if bytes <= download / 2)
             && priority(state, job) >= rank
             && (job.spec.request.gpus.count as usize >= gpus.len() || is_short(job.spec.time_limit))
     };
@@ -112,8 +126,18 @@ fn unstarted(state: &State, id: AttemptId) -> Option<&Slice> {
     (part.status == PartStatus::Assigned && !part.slice.gpus.is_empty()).then_some(&part.slice)
 }
 
-/// Whether the job uses a dataset with one of these [directory names](crate::model::Dataset::directory_name).
-fn needs_any(job: &Job, names: &[String]) -> bool {
-    let mut datasets = job.spec.project().datasets.iter().flat_map(|it| &it.resolved);
-    datasets.any(|it| names.contains(&it.directory_name()))
+impl Datasets {
+    fn delays(&self, job: &Job) -> bool {
+        let mut used = job.spec.project().datasets.iter().flat_map(|it| &it.resolved);
+        used.any(|it| self.slow.contains(&it.directory_name()))
+    }
+
+    /// Returns the bytes of the job's files and of its stored datasets that the worker lacks, and whether a dataset's command must run.
+    fn missing(&self, job: &Job) -> (u64, bool) {
+        let used = job.spec.project().datasets.iter().flat_map(|it| &it.resolved);
+        let mut missing = used.filter(|it| !self.complete.contains(&it.directory_name()));
+        let trees = missing.clone().filter_map(|it| it.tree()).chain(job.spec.remote().files);
+        let bytes = trees.fold(0, |sum: u64, it| sum.saturating_add(it.size.0));
+        (bytes, missing.any(|it| matches!(it.source, DatasetSource::Command(_))))
+    }
 }

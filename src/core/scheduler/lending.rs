@@ -1,7 +1,7 @@
 //! The rules by which later jobs may use the GPUs that [backfill](super::backfill) has reserved for a waiting job, the lender.
 //!
 //! A loan is a preemptible attempt on such GPUs. It is preempted once the lender can start. While that start is unknown, a job with
-//! a short time limit may run on them too, and is not preempted.
+//! a short time limit may run on them too. It is not preempted once its command has begun; see [`super::give_way`].
 
 use super::quota::gpu_quotas;
 use crate::{
@@ -51,21 +51,21 @@ impl Terms {
     }
 }
 
-/// The settings that decide whether a job can borrow GPUs. Part of its [class](super::class::JobClass).
+/// The settings, besides the time limit, that decide whether a job can use reserved resources. Part of its
+/// [class](super::class::JobClass).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Borrowing {
-    IfShort,
-    Preemptible,
-    Never,
+pub(super) struct Borrowing {
+    stops_in_time: bool,
+    can_be_loan: bool,
+    /// Part of the job's deadline.
+    grace: Millis,
 }
 
 impl Borrowing {
     pub fn new(spec: &JobSpec) -> Borrowing {
-        match (stops_in_time(spec), spec.preemptible) {
-            (true, true) => Borrowing::Preemptible,
-            (true, false) => Borrowing::IfShort,
-            (false, _) => Borrowing::Never,
-        }
+        let stops_in_time = stops_in_time(spec);
+        let grace = spec.stop.grace;
+        Borrowing { stops_in_time, can_be_loan: stops_in_time && spec.preemptible, grace }
     }
 }
 

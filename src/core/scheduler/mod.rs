@@ -18,6 +18,7 @@ mod fleet;
 mod format;
 mod fragmentation;
 mod gang;
+mod give_way;
 mod gpu_choice;
 mod group;
 pub mod handover;

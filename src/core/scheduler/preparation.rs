@@ -28,13 +28,7 @@ const MAX_LEAD: Millis = Millis::from_hours(1);
 
 /// Whether the GPUs of this job could have to wait for data.
 pub fn is_useful(spec: &JobSpec) -> bool {
-    let remote = spec.remote();
-    spec.request.gpus.count > 0
-        && (remote.files.is_some()
-            || !remote.inputs.is_empty()
-            || remote.checkpoint_sync
-            || spec.project().needs_setup()
-            || spec.uses_container())
+    spec.request.gpus.count > 0 && spec.has_lead_time()
 }
 
 /// Returns the job if the worker may read its data in advance, because it has one of its tasks or could be given one.

@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     Plan,
     backfill::Reservation,
-    capacity::{Deadline, Resources},
+    capacity::Resources,
     class::ClassId,
     context::{Candidate, Context},
     fleet::Slot,
     gang::{Parts, select_alike_gang},
+    give_way,
     gpu_choice::common_model,
     group::Blocker,
     idle,
@@ -22,8 +23,9 @@ use super::{
     subqueue::{Owner, Subqueue, WaitState, max_running},
     traversal::{Progress, Traversal, Waits},
 };
+use crate::level::STAGES_LEVEL;
 use crate::model::{
-    Backend, JobId, JobSpec, Layout, Millis, Slice, TaskId, TaskStatus, WaitReason,
+    Backend, Deadline, JobId, JobSpec, Layout, Millis, Slice, TaskId, TaskStatus, WaitReason,
 };
 
 struct Round<'a> {
@@ -58,6 +60,7 @@ type FitKey = (ClassId, Option<Millis>, Option<Owner>);
 /// Runs one scheduling round.
 pub(super) fn run(mut cx: Context) -> (Plan, Waits) {
     prefetch::recall_stalled(&mut cx);
+    give_way::to_reserved_workers(&mut cx);
     let mut round = Round {
         preemptions: Preemptions::new(&cx),
         cx,
@@ -68,6 +71,10 @@ pub(super) fn run(mut cx: Context) -> (Plan, Waits) {
         lender: None,
     };
     let waits = round.schedule_all();
+    if round.cx.state.has_early_borrowers() {
+        round.reserve_for_head();
+        round.backfill.iter_mut().for_each(|it| give_way::to_lender(&mut round.cx, it));
+    }
     let all = round.backfill.iter().chain(&round.preemptions.reserved);
     let reserved = all.min_by_key(|it| Some(it.job) != round.preemptions.head);
     (Plan { reserved: reserved.map(Reservation::summary), ..round.cx.plan }, waits)
@@ -236,8 +243,9 @@ impl<'a> Round<'a> {
                 self.record_failure(candidate, task, *reason);
             }
         })?;
+        let overtaken = self.overtaken(candidate, task, &parts);
         let cx = &mut self.cx;
-        let deadline = Deadline::new(&job.spec, None, None);
+        let deadline = job.spec.max_run_time().map_or(Deadline::Unknown, Deadline::In);
         let mut slices = Vec::with_capacity(parts.len());
         for (slot, resources) in parts {
             if let Some(ledger) = &mut cx.ledger {
@@ -264,8 +272,28 @@ impl<'a> Round<'a> {
             });
         }
         assign_ranks(&mut slices, &job.spec);
-        cx.push(candidate, task, slices, false, lender);
+        cx.push(candidate, task, slices, false, lender.or(overtaken));
         Ok(())
+    }
+
+    /// Returns the waiting job that a placement would delay if the task's command started late.
+    fn overtaken(&self, candidate: &Candidate<'a>, task: TaskId, parts: &Parts) -> Option<JobId> {
+        let reservation = self.backfill.as_ref().filter(|it| it.job != candidate.id)?;
+        let can_be_late = candidate.job.spec.has_lead_time()
+            && self.cx.state.counters.feature_level >= STAGES_LEVEL
+            && !ignores_backfill(&self.cx, candidate, task);
+        let is_reserved =
+            |(slot, resources): &(Slot, Resources)| !reservation.permits(*slot, resources, None);
+        (can_be_late && parts.iter().any(is_reserved)).then_some(reservation.job)
+    }
+
+    /// Computes the deferred backfill reservation. Nothing was placed since its job failed to fit, so the result is the same.
+    fn reserve_for_head(&mut self) {
+        if let Some(head) = self.backfill_head.take() {
+            self.backfill = Reservation::backfill(&mut self.cx, &head);
+            let lends = self.preemptions.head == Some(head.id) && head.avoid.is_none();
+            self.lender = lends.then_some(head);
+        }
     }
 
     fn try_preempt(&mut self, candidate: &Candidate<'a>, reason: WaitReason) -> bool {
@@ -303,22 +331,17 @@ impl<'a> Round<'a> {
         task: TaskId,
         obeys_backfill: bool,
     ) -> Result<Parts, WaitReason> {
-        let cx = &mut self.cx;
-        let (hosts, fleet) = cx.refresh_hosts(candidate.subqueue.class);
+        let (hosts, fleet) = self.cx.refresh_hosts(candidate.subqueue.class);
         let class = hosts.class.clone();
-        // Compute the deferred backfill reservation. Nothing was placed since its job failed to fit, so the result is the same.
         let may_spread = class.layout == Layout::Anywhere;
-        if let Some(head) =
-            self.backfill_head.take_if(|_| may_spread || hosts.offer(fleet, |_, _| true))
-        {
-            self.backfill = Reservation::backfill(cx, &head);
-            let lends = self.preemptions.head == Some(head.id) && head.avoid.is_none();
-            self.lender = lends.then_some(head);
+        if self.backfill_head.is_some() && (may_spread || hosts.offer(fleet, |_, _| true)) {
+            self.reserve_for_head();
         }
+        let cx = &mut self.cx;
         let avoid = cx.avoided(candidate);
         let (state, fleet, now) = (cx.state, &*cx.fleet, cx.view.now);
         let (window, key) = (cx.window(candidate), cx.priority_key(candidate));
-        let until = candidate.subqueue.limit.map(|limit| now + limit);
+        let until = candidate.job.spec.max_run_time().map(|length| now + length);
         let (request, nodes) = (&class.request, class.nodes());
         let backfill = self.backfill.as_ref().filter(|_| obeys_backfill);
         // The worker must be available for the whole time limit, and no reserved job may be delayed.

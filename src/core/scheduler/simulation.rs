@@ -5,11 +5,11 @@ use std::{
     sync::Arc,
 };
 
-use super::{MeasuredVram, Planner, View, capacity::Deadline};
+use super::{MeasuredVram, Planner, View};
 use crate::{
     model::{
-        Attempt, AttemptId, Bytes, EndReason, Ending, GpuUuid, Job, Millis, Part, PartStatus,
-        StopReason, TaskId, Timestamp, WorkerId,
+        Attempt, AttemptId, AttemptStage, Bytes, EndReason, Ending, GpuUuid, Job, Millis, Part,
+        PartStatus, StopReason, TaskId, Timestamp, WorkerId,
     },
     state::{Command, Event, State},
 };
@@ -61,7 +61,8 @@ impl<'a> Simulation<'a> {
         let view =
             View { vram: vram_of_shares(&state, view), idle: BTreeMap::new(), ..view.clone() };
         let reservation_ends = state.rules().bookings.values().map(|it| it.until);
-        let timers = reservation_ends.filter(|at| *at > view.now).collect();
+        let data_waits = state.data_waits().map(|(end, _)| end);
+        let timers = reservation_ends.chain(data_waits).filter(|at| *at > view.now).collect();
         let mut planner = planner.fork();
         planner.load(&state, &view);
         let (ends, schedule) = Default::default();
@@ -86,6 +87,9 @@ impl<'a> Simulation<'a> {
                 break;
             }
             self.end_due_attempts();
+            for job in Vec::from_iter(self.state.expired_data_waits(self.view.now)) {
+                self.apply(Command::EndDataWait { job });
+            }
             if self.plan() {
                 continue;
             }
@@ -137,15 +141,20 @@ impl<'a> Simulation<'a> {
     fn start(&mut self, id: AttemptId) {
         let attempt = self.state.live_attempt(id).filter(|it| !it.prefetched && it.stop.is_none());
         let parts = attempt.iter().flat_map(|attempt| &attempt.parts);
-        let assigned = parts.filter(|part| part.status == PartStatus::Assigned);
+        let assigned = parts.clone().filter(|part| part.status == PartStatus::Assigned);
         let with_gpus = assigned.clone().filter(|part| !part.slice.gpus.is_empty());
         self.schedule
             .gpu_starts
             .extend(with_gpus.map(|it| (self.view.now, id.task, it.slice.worker)));
+        let in_setup = parts.filter(|part| part.stage == AttemptStage::Setup);
+        let in_setup = Vec::from_iter(in_setup.map(|part| part.slice.worker));
         let assigned: Vec<_> = assigned.map(|part| (part.slice.worker, part.slice.epoch)).collect();
         for (worker, epoch) in assigned {
             self.schedule.starts.entry(id.task).or_insert(self.view.now);
             self.apply(Command::StartPart { attempt: id, worker, epoch });
+        }
+        for worker in in_setup {
+            self.apply(Command::SetStage { attempt: id, worker, stage: AttemptStage::Command });
         }
         self.schedule_end(id);
     }
@@ -161,8 +170,10 @@ impl<'a> Simulation<'a> {
         if !attempt.parts.iter().any(Part::is_allocated) {
             return self.ends.extend([((now, id), false)]);
         }
-        let deadline = |stop| Deadline::new(&job.spec, started_at, stop).until(now);
-        if let Some(end) = deadline(None).into_iter().chain(deadline(stop)).min() {
+        // Most commands end at the stop signal, so an estimate counts no grace period after the time limit.
+        let timeout = job.spec.time_limit.map(|it| attempt.command_start().unwrap_or(now) + it);
+        let stopped = stop.and_then(|_| attempt.deadline(&job.spec).until(now));
+        if let Some(end) = timeout.map(|it| it.max(now)).into_iter().chain(stopped).min() {
             self.ends.insert((end, id), false);
             return;
         }

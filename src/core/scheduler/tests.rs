@@ -9,6 +9,7 @@ mod explaining;
 mod fair_share;
 mod fairness;
 mod gangs;
+mod giving_way;
 mod handover;
 mod lending;
 mod liveness;

@@ -14,13 +14,13 @@ pub(super) struct TimeWindow<'a> {
 }
 
 impl TimeWindow<'_> {
-    /// Whether a job may start on a worker at the given time. Its time limit must expire before the worker is reserved for other
+    /// Whether a job may start on a worker at the given time. Its time limit and grace period must end before the worker is reserved for other
     /// users or shuts down.
     ///
     /// A job without a time limit may not start if such a reservation is coming. It may start despite an announced shutdown,
     /// because short-lived workers would otherwise never get such jobs.
     pub fn may_start(&self, worker: WorkerId, at: Timestamp) -> bool {
-        let until = self.job.spec.time_limit.map(|limit| at + limit);
+        let until = self.job.spec.max_run_time().map(|length| at + length);
         let reserved = self.state.rules().reserved_from(worker, &self.job.user, self.now);
         let leaves_at = self.state.workers.get(&worker).and_then(|row| row.leaves_at);
         reserved.is_none_or(|(_, from)| until.is_some_and(|until| until <= from))

@@ -9,14 +9,14 @@ use crate::level::{
     BATCH_LEVEL, CANCEL_BY_STATE, CHECKPOINT_SIGNALS, CONTAINER_OPTIONS, ENVIRONMENTS_LEVEL,
     EXACT_RESULTS_LEVEL, GANGS, LAB_LEVEL, OOM_CAUSES, OVERLAP_LEVEL, PROJECTS_LEVEL,
     PROTECTION_LEVEL, REMOTE_LEVEL, RESTRICTED_QUEUES, RULES, SERVING_LEVEL, SHARED_CLUSTER_LEVEL,
-    TOKENS, USABLE_GPUS_LEVEL, WEBHOOK_FORMATS, WORKER_FAULTS_LEVEL,
+    STAGES_LEVEL, TOKENS, USABLE_GPUS_LEVEL, WEBHOOK_FORMATS, WORKER_FAULTS_LEVEL,
 };
 use crate::model::{
-    AttemptId, Backend, BlobChange, Bytes, Capabilities, DatasetChange, Ending, Epoch, Gpu,
-    IdempotencyKey, IndexSet, JobId, JobSpec, JobUpdate, LabChange, Launcher, MilliCpus, Millis,
-    NotifyChange, Placement, Queue, QueueName, RetryCause, RuleChange, SecretChange, Setting,
-    Silence, StateSet, TaskId, Timestamp, TokenChange, UserName, WorkerId, WorkerName,
-    topology::Topology,
+    AttemptId, AttemptStage, Backend, BlobChange, Bytes, Capabilities, DatasetChange, Ending,
+    Epoch, Gpu, IdempotencyKey, IndexSet, JobId, JobSpec, JobUpdate, LabChange, Launcher,
+    MilliCpus, Millis, NotifyChange, Placement, Queue, QueueName, RetryCause, RuleChange,
+    SecretChange, Setting, Silence, StateSet, TaskId, Timestamp, TokenChange, UserName, WorkerId,
+    WorkerName, topology::Topology,
 };
 
 /// One Raft log entry: commands that were proposed together. The proposer's leadership is checked once for all of them.
@@ -102,6 +102,19 @@ pub enum Command {
         worker: WorkerId,
         epoch: Epoch,
         ending: Ending,
+    },
+    /// Records what a running part is doing.
+    #[doc(hidden)]
+    SetStage {
+        attempt: AttemptId,
+        worker: WorkerId,
+        stage: AttemptStage,
+    },
+    /// Records that a worker has deleted the only copy of a finished attempt's files, to make room.
+    #[doc(hidden)]
+    RecordDeletion {
+        attempt: AttemptId,
+        worker: WorkerId,
     },
     UpdateGpus {
         worker: WorkerId,
@@ -350,6 +363,7 @@ impl Command {
             | Command::ReinstateAttempt { .. }
             | Command::RecordSilence { .. } => WORKER_FAULTS_LEVEL,
             Command::ReleasePart { .. } => OVERLAP_LEVEL,
+            Command::SetStage { .. } | Command::RecordDeletion { .. } => STAGES_LEVEL,
             Command::CancelInStates { .. } => CANCEL_BY_STATE,
             Command::UpdateJob { update, .. } if update.changes_description() => {
                 EXACT_RESULTS_LEVEL

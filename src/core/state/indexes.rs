@@ -55,6 +55,8 @@ pub(super) struct Indexes {
     pub gpu_sizes: BTreeMap<Bytes, BTreeSet<WorkerId>>,
     /// Active attempts that are being stopped.
     pub stopping: BTreeSet<AttemptId>,
+    /// Active attempts that have a lender, and have not begun their command.
+    pub early_borrowers: BTreeSet<AttemptId>,
     /// Number of active tasks per job.
     pub active: BTreeMap<JobId, u32>,
     /// Tasks that were placed before and are waiting to run again.
@@ -79,7 +81,7 @@ pub(super) struct Indexes {
     pub kept_files_size: Bytes,
     /// For each job, the unfinished jobs that take its artifacts as input.
     pub consumers: BTreeMap<JobId, BTreeSet<JobId>>,
-    /// Unfinished jobs that wait for the workers that have their datasets, with their submission times.
+    /// Unfinished jobs that wait for the workers that have their datasets, each with the end of that wait.
     pub data_waits: BTreeSet<(Timestamp, JobId)>,
     /// Unfinished jobs by service name.
     pub services: BTreeMap<String, BTreeSet<JobId>>,
@@ -156,6 +158,8 @@ impl Indexes {
         count(&mut self.active, id.job, add);
         if attempt.stop.is_some() {
             toggle(&mut self.stopping, attempt_id, add);
+        } else if attempt.lender.is_some() && attempt.is_before_command() {
+            toggle(&mut self.early_borrowers, attempt_id, add);
         }
         for part in attempt.parts.iter().filter(|part| part.is_live()) {
             let worker = part.slice.worker;
@@ -227,7 +231,7 @@ impl Indexes {
 
     fn update_remote(&mut self, id: JobId, job: &Job, add: bool) {
         if job.fallback.is_some() && !job.is_finished() {
-            toggle(&mut self.data_waits, (job.submitted_at, id), add);
+            toggle(&mut self.data_waits, (job.submitted_at + job.data_wait(), id), add);
         }
         let Some(remote) = job.spec.remote.as_ref().filter(|_| !job.is_finished()) else { return };
         for input in &remote.inputs {

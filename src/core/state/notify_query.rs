@@ -30,10 +30,12 @@ impl State {
         id: JobId,
         now: Timestamp,
     ) -> Option<(u32, Timestamp)> {
-        let limit = self.jobs.get(&id)?.unwarned_time_limit()?;
+        let job = self.jobs.get(&id)?;
+        let limit = job.unwarned_time_limit()?;
         self.tasks_of(id).find_map(|(id, task)| {
-            let started = task.attempt().filter(|it| it.stop.is_none())?.started_at?;
-            (now.since(started).0 >= limit.0 - limit.0 / 10).then(|| (id.index, started + limit))
+            let attempt = task.attempt().filter(|it| it.stop.is_none())?;
+            let is_near = now.since(attempt.command_start()?).0 >= limit.0 - limit.0 / 10;
+            Some((id.index, attempt.time_limit_at(&job.spec).filter(|_| is_near)?))
         })
     }
 

@@ -2,7 +2,7 @@
 //! only informational.
 
 use crate::model::{
-    Attempt, AttemptId, ClusterEvent, Ending, EventKind, Gpu, GpuHealth, Grant, JobId, Note,
+    Attempt, AttemptId, ClusterEvent, Ending, EventKind, Gpu, GpuHealth, Grant, Job, JobId, Note,
     RuleChange, TokenChange, Worker, WorkerId, WorkerName, counted,
 };
 use crate::state::{Command, Event, Outcome, State, Target};
@@ -121,6 +121,11 @@ impl State {
                 let text = format!("{attempt}: {} returned with its result", self.name_of(*id));
                 job("REINSTATED", attempt.task.job, text)
             }
+            Command::RecordDeletion { attempt, worker: id } => {
+                let name = self.name_of(*id);
+                let text = Job::deletion_notice(*attempt, &name);
+                Note { worker: Some(name), ..job("FILES_DELETED", attempt.task.job, text) }
+            }
             Command::SetAsleep { job: id, tasks, asleep } => {
                 let event = if *asleep { "SLEEP" } else { "WAKE" };
                 job(event, *id, format!("job {id}, {}", counted(tasks.len(), "task")))
@@ -155,6 +160,7 @@ impl State {
             | Command::SetRenewers { .. }
             | Command::DropRunLease { .. }
             | Command::ReleasePart { .. }
+            | Command::SetStage { .. }
             | Command::RecordWarning { .. }
             | Command::RecordSilence { .. }
             | Command::GiveUpAttempt { .. }

@@ -185,6 +185,11 @@ impl State {
         running.filter_map(|id| self.jobs.get(id))
     }
 
+    /// Whether an attempt has a [lender](crate::model::Attempt::lender) and has not begun its command.
+    pub(crate) fn has_early_borrowers(&self) -> bool {
+        !self.indexes.early_borrowers.is_empty()
+    }
+
     /// Returns the attempts that are being stopped.
     pub fn stopping(&self) -> impl Iterator<Item = AttemptId> + '_ {
         self.indexes.stopping.iter().copied()

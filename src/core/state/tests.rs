@@ -19,6 +19,7 @@ mod results;
 mod scale;
 mod shares;
 mod sleep;
+mod stages;
 mod tokens;
 mod updates;
 mod usage;

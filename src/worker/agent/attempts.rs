@@ -1,33 +1,31 @@
-//! The worker's in-memory table of attempts: those that the leader has assigned to this worker, and those that the worker has begun
-//! to run.
+//! The worker's table of attempts: those that the leader has assigned to it, and the [`Stage`] of each that it has begun. No I/O.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
-use tokio::time::Instant;
-
-use super::{preparations, tails::TailLimiter};
+use super::{
+    lifecycle::{Action, Conditions, Event, Now, Resources, Stage, Step},
+    preparations,
+    reconcile::{self, Capacity, Local, StopCause, reconcile},
+    tails::TailLimiter,
+};
 use crate::{
-    agent::reconcile::{Action, Capacity, Local, reconcile},
-    attempt_dir::{Found, FoundState, Held, Launch, outcome_now},
+    attempt_dir::{Held, Launch},
     gpu::guard::Tenant,
-    system::{clock::BootTime, process::Process},
+    staging::needs_staging,
+    system::process::Process,
 };
 use drigs_core::model::{
-    Assignment, AttemptId, AttemptReport, Bytes, EndReason, Ending, Epoch, MilliCpus, Millis,
-    Phase, Sort as _,
+    Assignment, AttemptId, AttemptReport, Bytes, Ending, Epoch, GpuUuid, MilliCpus, Millis, Phase,
+    Sort as _,
 };
 
-/// How long the report of a start waits, in case the attempt ends. The leader then commits once instead of twice.
-const START_REPORT_DELAY: Duration = Duration::from_millis(10);
 /// Maximum number of attempts that upload after they have released the same GPU. The next one keeps it until one of them ends.
 const MAX_BACKLOG: usize = 2;
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub struct Attempts {
     /// Whether to send the leader a status report, because the worker's state has changed or a heartbeat is due.
     pub needs_report: bool,
-    /// When a report is due for the attempts that have started since the last one.
-    pub start_report_at: Option<Instant>,
     entries: BTreeMap<AttemptId, Entry>,
     assignments: Vec<Assignment>,
     preparations: Vec<Assignment>,
@@ -38,84 +36,127 @@ pub struct Attempts {
     tails: TailLimiter,
 }
 
-#[derive(Default)]
+/// An attempt that has left [`Stage::Waiting`].
+#[derive(Debug, Default)]
 struct Entry {
+    stage: Stage,
     held: Held,
-    /// A random string that the attempt's processes inherit in an environment variable. It shows which attempt a process belongs
-    /// to.
+    /// See [`Launch::nonce`].
     nonce: String,
     shim: Option<Process>,
-    running: bool,
-    stopping: bool,
     unpausable: bool,
     /// How the attempt differs from the submission.
     warning: Option<String>,
-    stage: Stage,
-    outcome: Option<Ending>,
-    /// The job's own result, without details, while it is uploaded.
-    uploading: Option<Ending>,
-    /// When the results of an attempt with GPUs were [captured](crate::staging::Event::Captured).
-    captured_at: Option<BootTime>,
-    /// Whether its resources are offered to other jobs.
-    is_released: bool,
     /// The time limit that the worker last wrote to the attempt's directory. The outer `None` means that the value is unknown, as
     /// after a worker restart. `Some(None)` means that the job has no limit.
     time_limit: Option<Option<Millis>>,
 }
 
-/// The stage of an unfinished attempt: downloading, executing or uploading.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Stage {
-    /// The job's input data is being downloaded. An attempt also stays in this stage after the download, until the leader confirms
-    /// that the attempt is still assigned to this worker.
-    Downloading,
-    #[default]
-    Executing,
-    /// The job has exited, and its results are being uploaded.
-    Uploading,
-}
-
 impl Attempts {
-    /// Rebuilds the table of attempts from their directories on disk, after the worker process has restarted.
-    ///
-    /// `epoch` is the machine's current reboot count. Each result is reported with such a count, and the controllers ignore results
-    /// from an earlier boot. An attempt whose directory records no count gets the current one.
-    pub fn adopt(found: &[Found], epoch: Epoch) -> Attempts {
-        let mut attempts = Attempts::default();
-        for Found { attempt, launch, state } in found {
-            let entry = launch.as_ref().map_or_else(|| Entry::empty(epoch), Entry::new);
-            let entry = attempts.entries.entry(*attempt).or_insert(entry);
-            match state {
-                FoundState::Running { shim, main } => {
-                    (entry.shim, entry.running) = (Some(*shim), main.is_some());
+    /// Adds an attempt that has a directory, after the agent has restarted. Events then bring it to the stage that it has reached.
+    pub fn adopt(&mut self, attempt: AttemptId, held: Held, nonce: String) {
+        let stage = Stage::Executing { step: Step::Starting, is_stopping: false };
+        self.entries.insert(attempt, Entry { stage, held, nonce, ..Entry::default() });
+    }
+
+    /// Passes `event` to the attempt's state machine. This is the only way in which a stage changes.
+    pub fn handle(&mut self, attempt: AttemptId, event: Event, now: Now) -> Option<Action> {
+        if !self.entries.contains_key(&attempt) {
+            let slice = &self.assignment(attempt)?.slice;
+            let gpus = slice.gpus.iter().map(|grant| grant.gpu.clone()).collect();
+            let held = Held { epoch: slice.epoch, cpus: slice.cpus, memory: slice.memory, gpus };
+            self.entries.insert(attempt, Entry { held, ..Entry::default() });
+        }
+        let stage = &mut self.entries.get_mut(&attempt)?.stage;
+        let had_ended = stage.has_ended();
+        let (next, action) = std::mem::take(stage).next(event, now);
+        *stage = next;
+        match stage {
+            Stage::Waiting | Stage::Archived => _ = self.entries.remove(&attempt),
+            Stage::Ended(outcome) if !had_ended => {
+                if attempt.is_preparation() {
+                    let output = outcome.tail.take().map(|it| it.text);
+                    tracing::info!(job = %attempt.task.job, %outcome, output, "preparation ended");
                 }
-                // The caller finishes an attempt that has ended, after its uploads.
-                FoundState::SupervisorLost { .. } | FoundState::Ended(_) => {}
-                FoundState::NeverStarted => {
-                    let message = "the worker restarted before the attempt started";
-                    attempts.finish(*attempt, outcome_now(EndReason::NodeLost, message));
-                }
+                self.tails.apply(outcome, now.boot);
+                (self.needs_report, self.unreported) = (true, self.unreported + 1);
             }
+            Stage::Downloading
+            | Stage::Downloaded
+            | Stage::Executing { .. }
+            | Stage::Uploading { .. }
+            | Stage::Ended(_) => {}
         }
-        attempts
+        action
     }
 
-    /// Marks the stored list of attempts assigned to this worker as outdated, because a new session with the leader begins. Clears
-    /// the list if the worker has joined a different or restored cluster.
-    pub fn begin_session(&mut self, is_new_cluster: bool) {
-        if is_new_cluster {
-            self.assignments.clear();
-            self.preparations.clear();
+    /// Moves the attempts towards the assignments, and returns what the agent must do. `conditions` describes the worker to an attempt
+    /// that is next to start.
+    pub fn reconcile(
+        &mut self,
+        capacity: Capacity,
+        now: Now,
+        conditions: &mut dyn FnMut(&Assignment) -> Conditions,
+    ) -> Vec<(AttemptId, Action)> {
+        let mut actions = Vec::new();
+        for step in self.plan(capacity) {
+            let (id, event) = match step {
+                reconcile::Action::Start(id) => (id, self.admit(id, now, conditions)),
+                reconcile::Action::Stop(id, cause) => (id, Some(Event::Stop(cause))),
+                reconcile::Action::Decline(id, reason) => {
+                    (id, Some(Event::Stop(StopCause::Ordered(reason))))
+                }
+                reconcile::Action::Forget(id) => (id, Some(Event::Committed)),
+                reconcile::Action::Account(id) => {
+                    actions.push((id, Action::Account));
+                    continue;
+                }
+            };
+            actions.extend(event.and_then(|it| Some((id, self.handle(id, it, now)?))));
         }
-        self.is_current = false;
-        self.needs_report = true;
+        for id in self.select(|it| *it == Stage::Downloaded) {
+            let event = self.admit(id, now, conditions);
+            actions.extend(event.and_then(|it| Some((id, self.handle(id, it, now)?))));
+        }
+        actions
     }
 
-    pub fn assign(&mut self, assignments: Vec<Assignment>) {
+    fn admit(
+        &self,
+        id: AttemptId,
+        now: Now,
+        conditions: &mut dyn FnMut(&Assignment) -> Conditions,
+    ) -> Option<Event> {
+        let assignment = self.assignment(id)?;
+        let mut conditions = conditions(assignment);
+        conditions.is_undecided |= !self.is_current;
+        conditions.admit(
+            self.stage(id),
+            needs_staging(&assignment.spec) || id.is_preparation(),
+            now,
+        )
+    }
+
+    /// Marks the assignments as outdated, because a new session with the leader begins.
+    ///
+    /// In a different or restored cluster, the same attempt id may belong to another job. So the assignments and the attempts that have
+    /// not launched are then dropped. Returns those attempts, whose downloads must be cancelled.
+    pub fn begin_session(&mut self, is_new_cluster: bool) -> Vec<AttemptId> {
+        (self.is_current, self.needs_report) = (false, true);
+        if !is_new_cluster {
+            return Vec::new();
+        }
+        (self.assignments, self.preparations) = Default::default();
+        let outdated = self.select(|it| matches!(it, Stage::Downloading | Stage::Downloaded));
+        self.entries.retain(|attempt, _| !outdated.contains(attempt));
+        outdated
+    }
+
+    pub fn assign(&mut self, assignments: Vec<Assignment>, now: Now) {
         // Repeat a stop whose reason has changed: a preempted job that is then cancelled needs no time for a checkpoint.
         for new in assignments.iter().filter(|new| new.stop.is_some()) {
             if self.assignment(new.attempt).is_some_and(|old| old.stop != new.stop) {
-                self.set_stopping(new.attempt, false);
+                self.handle(new.attempt, Event::StopIsOutdated, now);
             }
         }
         (self.preparations, self.assignments) =
@@ -125,46 +166,55 @@ impl Attempts {
         self.is_current = true;
     }
 
-    pub fn assignment(&self, attempt: AttemptId) -> Option<&Assignment> {
-        self.assignments
-            .iter()
-            .chain(&self.preparations)
-            .find(|assignment| assignment.attempt == attempt)
+    pub fn assigned(&self) -> impl Iterator<Item = &Assignment> {
+        self.assignments.iter().chain(&self.preparations)
     }
 
-    /// Returns the attempts that the leader has assigned to this worker and that the worker has not yet begun.
-    pub fn waiting(&self) -> impl Iterator<Item = &Assignment> {
-        self.assignments
-            .iter()
-            .chain(&self.preparations)
-            .filter(|it| !self.entries.contains_key(&it.attempt))
+    pub fn assignment(&self, attempt: AttemptId) -> Option<&Assignment> {
+        self.assigned().find(|assignment| assignment.attempt == attempt)
+    }
+
+    pub fn stage(&self, attempt: AttemptId) -> &Stage {
+        self.entries.get(&attempt).map_or(&Stage::Waiting, |entry| &entry.stage)
+    }
+
+    /// Returns the attempts that have begun, and whose stage is wanted.
+    pub fn select(&self, is_wanted: fn(&Stage) -> bool) -> Vec<AttemptId> {
+        self.entries.iter().filter(|(_, it)| is_wanted(&it.stage)).map(|(id, _)| *id).collect()
+    }
+
+    /// Whether an assigned attempt waits to be admitted.
+    pub fn has_waiting(&self) -> bool {
+        self.assigned()
+            .any(|it| matches!(self.stage(it.attempt), Stage::Waiting | Stage::Downloaded))
     }
 
     /// Whether the next status report can wait for more results, because the worker will not run out of work meanwhile. That is so
     /// while more tasks are queued here than have finished since the last report.
     pub fn can_batch_results(&self) -> bool {
-        self.waiting().filter(|assignment| assignment.prefetched).nth(self.unreported).is_some()
+        let is_queued = |it: &&Assignment| it.prefetched && !self.entries.contains_key(&it.attempt);
+        self.assignments.iter().filter(is_queued).nth(self.unreported).is_some()
     }
 
     pub fn mark_reported(&mut self) {
-        (self.needs_report, self.start_report_at, self.unreported) = (false, None, 0);
+        (self.needs_report, self.unreported) = (false, 0);
     }
 
     /// Returns the unfinished attempts and their resources.
     pub fn live(&self) -> impl Iterator<Item = (AttemptId, &Held)> {
-        self.entries.iter().filter(|(_, it)| it.outcome.is_none()).map(|(id, it)| (*id, &it.held))
+        self.entries.iter().filter(|(_, it)| !it.stage.has_ended()).map(|(id, it)| (*id, &it.held))
     }
 
     /// Returns the GPUs of the attempts that may have processes.
-    pub fn executing_gpus(&self) -> impl Iterator<Item = (AttemptId, &drigs_core::model::GpuUuid)> {
+    pub fn executing_gpus(&self) -> impl Iterator<Item = (AttemptId, &GpuUuid)> {
         let gpus = self.live().flat_map(|(id, held)| held.gpus.iter().map(move |gpu| (id, gpu)));
-        gpus.filter(|(id, _)| self.stage(*id) == Stage::Executing)
+        gpus.filter(|(id, _)| self.stage(*id).step().is_some())
     }
 
     /// Returns the attempts that are still executing on this worker although the leader no longer assigns them to it.
     pub fn unassigned(&self) -> Vec<AttemptId> {
         let live = self.live().map(|(id, _)| id);
-        live.filter(|id| self.assignment(*id).is_none() && self.stage(*id) == Stage::Executing)
+        live.filter(|id| self.assignment(*id).is_none() && self.stage(*id).step().is_some())
             .collect()
     }
 
@@ -179,13 +229,21 @@ impl Attempts {
             && self.live().all(|(id, _)| id.is_preparation() || self.assignment(id).is_some())
     }
 
-    pub fn plan(&self, capacity: Capacity) -> Vec<Action> {
-        let local = |Entry { held, stopping, outcome, is_released, .. }: &Entry| match outcome {
-            Some(_) => Local::Ended,
-            None if *is_released => {
-                Local::Live { cpus: MilliCpus(0), memory: Bytes(0), stopping: *stopping }
+    /// Whether the leader is not known to have withdrawn the attempt.
+    pub fn is_ours(&self, attempt: AttemptId) -> bool {
+        !self.is_current || self.assignment(attempt).is_some()
+    }
+
+    fn plan(&self, capacity: Capacity) -> Vec<reconcile::Action> {
+        let local = |Entry { held, stage, .. }: &Entry| match stage {
+            Stage::Ended(_) | Stage::Archived => Local::Ended,
+            Stage::Uploading { resources: Resources::Released(_), .. } => {
+                Local::Live { cpus: MilliCpus(0), memory: Bytes(0), stopping: false }
             }
-            None => Local::Live { cpus: held.cpus, memory: held.memory, stopping: *stopping },
+            _ => {
+                let stopping = matches!(stage, Stage::Executing { is_stopping: true, .. });
+                Local::Live { cpus: held.cpus, memory: held.memory, stopping }
+            }
         };
         let (preparing, local) = self
             .entries
@@ -202,29 +260,23 @@ impl Attempts {
         actions
     }
 
-    pub fn set_captured(&mut self, attempt: AttemptId) {
-        if let Some(entry) = self.entries.get_mut(&attempt).filter(|it| !it.held.gpus.is_empty()) {
-            entry.captured_at = Some(BootTime::now());
-            self.needs_report = true;
-        }
-    }
-
     /// Releases what the backlog allows, and returns [`Report::releasable`](drigs_client::rpc::session::Report::releasable).
-    pub fn release(&mut self) -> Vec<(AttemptId, Millis)> {
-        let uploading = self.entries.iter_mut().filter(|(_, it)| it.outcome.is_none());
-        let mut captured =
-            Vec::from_iter(uploading.filter_map(|(id, it)| Some((it.captured_at?, *id, it))));
-        captured.order_by_key(|(at, _, it)| (!it.is_released, *at));
+    pub fn release(&mut self, now: Now) -> Vec<(AttemptId, Millis)> {
+        let mut captured = Vec::from_iter(self.entries.iter().filter_map(|(id, it)| {
+            let Stage::Uploading { resources, .. } = it.stage else { return None };
+            let (Resources::Captured(at) | Resources::Released(at)) = resources else {
+                return None;
+            };
+            Some((resources == Resources::Captured(at), at, *id, it.held.gpus.clone()))
+        }));
+        captured.order_by_key(|(is_held, at, ..)| (*is_held, *at));
         let (mut backlog, mut released) = (Vec::new(), Vec::new());
-        for (at, id, entry) in captured {
-            entry.is_released |= entry
-                .held
-                .gpus
-                .iter()
-                .all(|gpu| backlog.iter().filter(|it| *it == gpu).count() < MAX_BACKLOG);
-            if entry.is_released {
-                backlog.extend(entry.held.gpus.iter().cloned());
-                released.push((id, BootTime::now().since(at)));
+        for (is_held, at, id, gpus) in captured.into_iter().filter(|it| !it.3.is_empty()) {
+            let has_room = |gpu| backlog.iter().filter(|it| *it == gpu).count() < MAX_BACKLOG;
+            if !is_held || gpus.iter().all(has_room) {
+                self.handle(id, Event::Released, now);
+                backlog.extend(gpus);
+                released.push((id, now.boot.since(at)));
             }
         }
         released
@@ -240,19 +292,20 @@ impl Attempts {
     }
 
     pub fn tenant(&self, Assignment { attempt, slice, .. }: &Assignment) -> Option<Tenant> {
-        let entry = self
-            .entries
-            .get(attempt)
-            .filter(|it| it.outcome.is_none() && it.stage == Stage::Executing)?;
+        let entry = self.entries.get(attempt).filter(|it| it.stage.step().is_some())?;
         let gpus = slice.gpus.clone();
         Some(Tenant { attempt: *attempt, gpus, nonce: entry.nonce.clone(), shim: entry.shim })
     }
 
     pub fn reports(&self) -> impl Iterator<Item = AttemptReport> + '_ {
         self.entries.iter().filter(|(id, _)| !id.is_preparation()).filter_map(|(attempt, entry)| {
-            let running = entry.running.then_some(Phase::Running);
-            let uploading = || entry.uploading.clone().map(Phase::Uploading);
-            let phase = entry.outcome.clone().map(Phase::Ended).or_else(uploading).or(running)?;
+            let phase = match &entry.stage {
+                Stage::Ended(outcome) => Phase::Ended(outcome.clone()),
+                Stage::Uploading { outcome, .. } if outcome.is_own_result() => {
+                    Phase::Uploading(Ending::new(outcome.reason, outcome.at))
+                }
+                _ => entry.is_reported().then_some(Phase::Running)?,
+            };
             Some(AttemptReport { attempt: *attempt, epoch: entry.held.epoch, phase })
         })
     }
@@ -266,19 +319,19 @@ impl Attempts {
         self.reports().filter(is_owed).collect()
     }
 
-    pub fn insert(&mut self, launch: &Launch) {
-        let entry = Entry { time_limit: Some(launch.time_limit), ..Entry::new(launch) };
-        self.entries.insert(launch.attempt, entry);
+    /// Records the settings with which an attempt is launched.
+    pub fn set_launch(&mut self, launch: &Launch) {
+        if let Some(entry) = self.entries.get_mut(&launch.attempt) {
+            (entry.held, entry.nonce) = (launch.held.clone(), launch.nonce.clone());
+            entry.time_limit = Some(launch.time_limit);
+        }
     }
 
     /// Returns each executing attempt whose time limit may have changed since it was written to disk, with the leader's current
     /// limit.
     pub fn changed_time_limits(&self) -> Vec<(AttemptId, Option<Millis>)> {
         let is_changed = |(attempt, limit): &(AttemptId, Option<Millis>)| {
-            let entry = self
-                .entries
-                .get(attempt)
-                .filter(|it| it.outcome.is_none() && it.stage == Stage::Executing);
+            let entry = self.entries.get(attempt).filter(|it| it.stage.step().is_some());
             entry.is_some_and(|entry| entry.time_limit != Some(*limit))
         };
         self.assignments
@@ -292,39 +345,8 @@ impl Attempts {
         self.entries.entry(attempt).and_modify(|entry| entry.time_limit = Some(limit));
     }
 
-    /// Reserves the resources of an attempt whose data is about to be downloaded.
-    pub fn insert_downloading(&mut self, Assignment { attempt, slice, .. }: &Assignment) {
-        let gpus = slice.gpus.iter().map(|grant| grant.gpu.clone()).collect();
-        let held = Held { epoch: slice.epoch, cpus: slice.cpus, memory: slice.memory, gpus };
-        self.entries
-            .insert(*attempt, Entry { held, stage: Stage::Downloading, ..Entry::default() });
-    }
-
-    /// Records that an attempt's process has exited and that its results are being uploaded. The worker reports the attempt as
-    /// running until the upload ends. Any earlier stop request is forgotten, so that a new one is not ignored as a duplicate.
-    pub fn set_uploading(&mut self, attempt: AttemptId, outcome: &Ending) {
-        if let Some(entry) = self.entries.get_mut(&attempt) {
-            entry.uploading =
-                outcome.is_own_result().then(|| Ending::new(outcome.reason, outcome.at));
-            (entry.stage, entry.running, entry.stopping) = (Stage::Uploading, true, false);
-        }
-    }
-
-    pub fn stage(&self, attempt: AttemptId) -> Stage {
-        self.entries.get(&attempt).map(|entry| entry.stage).unwrap_or_default()
-    }
-
-    /// Whether the worker has received its list of assigned attempts since it last connected to the leader.
-    pub fn is_current(&self) -> bool {
-        self.is_current
-    }
-
-    pub fn set_running(&mut self, attempt: AttemptId, shim: Process) {
-        self.entries.entry(attempt).and_modify(|it| (it.running, it.shim) = (true, Some(shim)));
-        self.start_report_at.get_or_insert_with(|| Instant::now() + START_REPORT_DELAY);
-        // `srun` may be waiting to start a step.
-        self.needs_report |=
-            self.assignment(attempt).is_none_or(|it| it.spec.batch().steps.is_some());
+    pub fn set_shim(&mut self, attempt: AttemptId, shim: Process) {
+        self.entries.entry(attempt).and_modify(|entry| entry.shim = Some(shim));
     }
 
     pub fn set_unpausable(&mut self, attempt: AttemptId) {
@@ -347,59 +369,20 @@ impl Attempts {
 
     /// Returns the value of [`Report::warnings`](drigs_client::rpc::session::Report::warnings). An attempt counts once it is reported.
     pub fn warnings(&self) -> Vec<(AttemptId, String)> {
-        let reported = self.entries.iter().filter(|(_, it)| it.running || it.outcome.is_some());
+        let reported = self.entries.iter().filter(|(_, it)| it.is_reported());
         let mut all =
             Vec::from_iter(reported.filter_map(|(id, it)| Some((*id, it.warning.clone()?))));
         all.dedup_by_key(|(id, _)| id.task.job);
         all
     }
-
-    /// Whether the worker has learned that the attempt's job has started.
-    pub fn is_running(&self, attempt: AttemptId) -> bool {
-        self.entries.get(&attempt).is_some_and(|entry| entry.running)
-    }
-
-    /// Whether the attempt is in this worker's table and is not already being stopped.
-    pub fn can_stop(&self, attempt: AttemptId) -> bool {
-        self.entries.get(&attempt).is_some_and(|entry| !entry.stopping)
-    }
-
-    pub fn set_stopping(&mut self, attempt: AttemptId, stopping: bool) {
-        self.entries.entry(attempt).and_modify(|entry| entry.stopping = stopping);
-    }
-
-    pub fn finish(&mut self, attempt: AttemptId, mut outcome: Ending) {
-        if attempt.is_preparation() {
-            let output = outcome.tail.take().map(|it| it.text);
-            tracing::info!(job = %attempt.task.job, %outcome, output, "preparation ended");
-        }
-        if let Some(entry) = self.entries.get_mut(&attempt) {
-            self.tails.apply(&mut outcome, BootTime::now());
-            entry.outcome = Some(outcome);
-            self.unreported += 1;
-            self.needs_report = true;
-        }
-    }
-
-    /// Marks an assigned attempt as finished with the given outcome, without ever starting it.
-    pub fn skip(&mut self, attempt: AttemptId, outcome: Ending) {
-        let Some(epoch) = self.assignment(attempt).map(|it| it.slice.epoch) else { return };
-        self.entries.insert(attempt, Entry { outcome: Some(outcome), ..Entry::empty(epoch) });
-        self.needs_report = true;
-    }
-
-    pub fn remove(&mut self, attempts: &[AttemptId]) {
-        self.entries.retain(|attempt, _| !attempts.contains(attempt));
-    }
 }
 
 impl Entry {
-    fn new(launch: &Launch) -> Entry {
-        Entry { held: launch.held.clone(), nonce: launch.nonce.clone(), ..Entry::default() }
-    }
-
-    fn empty(epoch: Epoch) -> Entry {
-        Entry { held: Held { epoch, ..Held::default() }, ..Entry::default() }
+    fn is_reported(&self) -> bool {
+        !matches!(
+            self.stage,
+            Stage::Downloading | Stage::Downloaded | Stage::Executing { step: Step::Starting, .. }
+        )
     }
 }
 
@@ -408,7 +391,11 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+    use crate::system::clock::BootTime;
     use drigs_client::rpc::samples;
+    use drigs_core::model::{EndReason, Timestamp};
+
+    const NOW: Now = Now { wall: Timestamp(0), boot: BootTime(0) };
 
     #[test]
     fn results_are_batched_until_half_of_the_queue_has_finished() {
@@ -416,43 +403,14 @@ mod tests {
             |index| Assignment { prefetched: true, ..samples::order(index, Arc::default()) };
         let assignments: Vec<_> = (0..4).map(queued).collect();
         let mut attempts = Attempts::default();
-        attempts.assign(assignments.clone());
+        attempts.assign(assignments.clone(), NOW);
         let mut finish = |index: usize| {
-            attempts.insert_downloading(&assignments[index]);
-            attempts.finish(assignments[index].attempt, outcome_now(EndReason::Success, ""));
+            let outcome = Ending::new(EndReason::Success, NOW.wall);
+            attempts.handle(assignments[index].attempt, Event::Finished(outcome), NOW);
             attempts.can_batch_results()
         };
         assert_eq!([finish(0), finish(1)], [true, false]);
         attempts.mark_reported();
         assert!(attempts.can_batch_results());
-    }
-
-    #[test]
-    fn only_the_start_of_a_job_with_steps_is_reported_at_once() {
-        for has_steps in [false, true] {
-            let mut spec = drigs_core::model::JobSpec::default();
-            spec.batch_mut().steps = has_steps.then(Default::default);
-            let assignment = samples::order(0, Arc::new(spec));
-            let mut attempts = Attempts::default();
-            attempts.assign(vec![assignment.clone()]);
-            attempts.insert_downloading(&assignment);
-            attempts.mark_reported();
-            attempts.set_running(assignment.attempt, Process::current().unwrap());
-            assert_eq!(
-                (attempts.needs_report, attempts.start_report_at.is_some()),
-                (has_steps, true)
-            );
-            attempts.mark_reported();
-            assert_eq!(attempts.start_report_at, None);
-        }
-    }
-
-    #[test]
-    fn an_incomplete_record_is_reported_under_the_current_epoch() {
-        let attempt = "12.0.1".parse().unwrap();
-        let found = Found { attempt, launch: None, state: FoundState::NeverStarted };
-        let report = Attempts::adopt(&[found], Epoch(3)).reports().next().unwrap();
-        assert_eq!(report.epoch, Epoch(3));
-        assert!(matches!(report.phase, Phase::Ended(it) if it.reason == EndReason::NodeLost));
     }
 }

@@ -1,6 +1,6 @@
 //! Removes the expired output, leftover processes and cgroups of finished attempts in the background.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::task::JoinHandle;
 use tracing::warn;
@@ -10,11 +10,11 @@ use crate::{
     cgroup::Groups,
     cleanup::sweep,
     project::{self, cache},
-    staging, supervisor,
+    room, staging, supervisor,
     system::clock::BootTime,
 };
 use drigs_client::spawn_blocking;
-use drigs_core::model::{AttemptId, IndexSet, Millis};
+use drigs_core::model::{Assignment, AttemptId, IndexSet, Millis};
 
 #[derive(Default)]
 pub struct Cleaner {
@@ -24,7 +24,13 @@ pub struct Cleaner {
     leak_since: Option<BootTime>,
     /// Ids of the jobs whose directories must be deleted.
     deleted_jobs: IndexSet,
+    /// The attempts whose only copy was deleted, each with the number of heartbeats that have listed it.
+    deletions: BTreeMap<AttemptId, u32>,
 }
+
+/// A deletion is reported for four leases, which outlasts a change of leader.
+const REPORTED_HEARTBEATS: u32 = 32;
+const MAX_DELETIONS: usize = 64;
 
 /// How long the worker keeps trying, once per GPU poll, to kill a process that a finished job left holding VRAM. Must exceed ten
 /// seconds, the time for which the processes of a job that has just finished are left alone.
@@ -43,11 +49,37 @@ impl Cleaner {
         self.sweep(dir, groups);
     }
 
-    /// Starts evicting users' caches and datasets, unless the previous pass is still running.
-    pub fn trim_caches(&mut self, dir: &DataDir, limits: cache::Limits) {
+    /// Marks the caches that the `assigned` jobs need. Then starts applying the limits, unless the previous pass is still running.
+    pub fn trim_caches(&mut self, dir: &DataDir, limits: cache::Limits, assigned: Vec<Assignment>) {
         if self.trimmer.as_ref().is_none_or(JoinHandle::is_finished) {
             let dir = dir.clone();
-            self.trimmer = Some(spawn_blocking(move || cache::trim(&dir, limits)));
+            self.trimmer = Some(spawn_blocking(move || {
+                assigned
+                    .iter()
+                    .flat_map(|it| project::caches(&dir, it))
+                    .for_each(|it| it.mark_wanted());
+                room::trim(&dir, limits);
+            }));
+        }
+    }
+
+    /// Returns [`Report::deleted`](drigs_client::rpc::session::Report::deleted).
+    pub fn deletions(&self) -> Vec<AttemptId> {
+        self.deletions.keys().copied().collect()
+    }
+
+    /// Picks up new deletions, and forgets those that have been reported for long enough. Call it at each heartbeat.
+    pub fn update_deletions(&mut self, dir: &DataDir) {
+        self.deletions.retain(|attempt, heartbeats| {
+            *heartbeats += 1;
+            (*heartbeats > REPORTED_HEARTBEATS)
+                .then(|| room::forget_deletion(dir, *attempt))
+                .is_none()
+        });
+        for attempt in room::recent_deletions(dir) {
+            if self.deletions.len() < MAX_DELETIONS {
+                self.deletions.entry(attempt).or_default();
+            }
         }
     }
 

@@ -6,7 +6,8 @@ use tokio::{sync::watch, task::JoinHandle, time};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
-use crate::attempt_dir::{DataDir, free_space, is_full};
+use crate::attempt_dir::{DataDir, is_full};
+use crate::room;
 use drigs_client::spawn_blocking;
 
 /// The result of the latest check, with the cause of a failure.
@@ -27,8 +28,6 @@ pub struct Disk(watch::Receiver<DiskStatus>);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A check that takes this many seconds counts as hung. It does not sync, so a disk that is only busy passes.
 const HANG_SECONDS: u32 = 5;
-/// Space to free after each check that finds the disk full.
-const FREED_BYTES: u64 = 1 << 20;
 
 impl Disk {
     /// Starts the checks, which run until the returned handle is dropped.
@@ -98,11 +97,10 @@ async fn run(dir: DataDir, sender: watch::Sender<DiskStatus>) {
     }
 }
 
-/// Deletes old directories, and returns whether that has freed space. A slow deletion continues in `running`, and is not a hung disk.
+/// Returns whether anything was deleted. A slow deletion continues in `running`, and is not a hung disk.
 async fn make_room(dir: &DataDir, running: &mut Option<JoinHandle<bool>>) -> bool {
     let dir = dir.clone();
-    let task =
-        running.get_or_insert_with(|| spawn_blocking(move || free_space(&dir, 0, FREED_BYTES)));
+    let task = running.get_or_insert_with(|| spawn_blocking(move || room::for_full_disk(&dir)));
     let Ok(freed) = time::timeout(CHECK_INTERVAL, task).await else { return false };
     *running = None;
     freed.unwrap_or(false)

@@ -1,12 +1,15 @@
 //! The agent is the worker's main process. It keeps a session with the leading controller, runs the attempts assigned to it and
 //! reports their results. It may crash at any time, because all state that must survive is on disk.
 
-mod attempts;
+#[deny(clippy::disallowed_methods, clippy::disallowed_types)]
+pub mod attempts;
 mod batch;
 mod cleanup;
 mod disk;
 mod health;
 mod launch;
+#[deny(clippy::disallowed_methods, clippy::disallowed_types)]
+pub mod lifecycle;
 mod membership;
 mod peers;
 mod preparations;
@@ -18,6 +21,7 @@ mod runner;
 mod scratch;
 mod setup;
 mod shortages;
+mod starts;
 mod startup;
 mod tails;
 mod termination;
@@ -86,6 +90,8 @@ const BATCH_DELAY: Duration = Duration::from_millis(100);
 const REPORTS_PER_LEASE: u32 = 8;
 /// How long the worker retries its registration while the controllers reject it with temporary errors. The worker then exits.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(45);
+/// Until the leader learns that a setup has ended, it may tell the attempt to give way.
+const SETUP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs a worker until the `shutdown` token is cancelled. Its jobs keep running afterwards.
@@ -270,6 +276,8 @@ impl Agent {
         let mut heartbeat = tokio::time::interval(lease / REPORTS_PER_LEASE);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut prune = tokio::time::interval(PRUNE_INTERVAL);
+        let mut setups = tokio::time::interval(SETUP_POLL_INTERVAL);
+        setups.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut unacked = VecDeque::new();
         let mut number = 0;
         let (mut received_at, mut reported_at) = (Instant::now(), Instant::now());
@@ -292,10 +300,10 @@ impl Agent {
                 }
             }
             // Every report counts as a heartbeat, so an extra one is sent only after a period without reports.
+            let is_in_setup = !runner.in_setup().is_empty();
             let is_idle = !runner.attempts.needs_report;
             let heartbeat_at = reported_at + lease / REPORTS_PER_LEASE;
-            let due_at =
-                runner.attempts.start_report_at.map_or(heartbeat_at, |at| at.min(heartbeat_at));
+            let due_at = runner.start_report_at.map_or(heartbeat_at, |at| at.min(heartbeat_at));
             tokio::select! {
                 () = self.shutdown.cancelled() => return Ok(SessionEnd::Shutdown),
                 message = inbound.next() => {
@@ -304,7 +312,7 @@ impl Agent {
                         ControllerMessage::Orders { answers, orders } => self.on_assignments(answers, orders, &mut unacked).await,
                         ControllerMessage::OpenLog { stream, request } => logs::send(runner.dir().clone(), hub.clone(), stream, request),
                         ControllerMessage::DeletedJobs(jobs) => runner.delete_jobs(jobs),
-                        ControllerMessage::HandOver(attempt) => runner.hand_over(attempt),
+                        ControllerMessage::HandOver(attempt) => runner.hand_over(attempt).await,
                         ControllerMessage::CheckPaths(query) => path_check::answer(&self.config, query, outbound.clone()),
                         ControllerMessage::Redirect { leader } => return Ok(SessionEnd::Redirect(leader)),
                         ControllerMessage::Refused { reason, retry } => return Ok(SessionEnd::Refused { reason, retry }),
@@ -317,11 +325,11 @@ impl Agent {
                     }
                 }
                 Some(event) = runner.events.next() => {
-                    runner.on_event(event);
+                    runner.on_event(event).await;
                     runner.start_waiting().await;
                 }
                 (attempt, event) = runner.transfers.next() => {
-                    runner.on_transfer(attempt, event);
+                    runner.on_transfer(attempt, event).await;
                     runner.start_waiting().await;
                 }
                 event = runner.pressure.next() => runner.on_pressure(event).await,
@@ -349,6 +357,7 @@ impl Agent {
                 }
                 () = tokio::time::sleep_until(next_report), if may_report => {}
                 () = tokio::time::sleep_until(due_at), if is_idle => runner.attempts.needs_report = true,
+                _ = setups.tick(), if is_in_setup => runner.check_setups(),
                 () = runner.disk.changed() => runner.attempts.needs_report = true,
                 _ = prune.tick() => {
                     runner.prune();
@@ -374,7 +383,7 @@ impl Agent {
     ) {
         // A message from a deposed leader is stale, and does not count as contact either.
         if self.membership.accept(assignments.stamp) {
-            self.runner.attempts.assign(assignments.orders);
+            self.runner.assign(assignments.orders);
             // Contact and a new grant both thaw frozen attempts, so those that have moved to another worker are killed first.
             let may_thaw = self.runner.kill_unassigned().await;
             while let Some(&(_, sent)) = unacked.front().filter(|(number, _)| *number <= acked) {

@@ -1,36 +1,34 @@
 //! Starts and stops attempts on this worker, following the leader's assignments and local events such as job exits. Does not talk
 //! to the controllers.
 
-use std::{collections::BTreeMap, io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use futures::FutureExt;
-use tokio::task::unconstrained;
+use futures::{FutureExt, future::BoxFuture};
+use tokio::{task::unconstrained, time::Instant};
 use tracing::{error, info, warn};
 
 use super::{
-    attempts::{Attempts, Stage},
+    attempts::Attempts,
     cleanup::{self, Cleaner},
     disk::Disk,
     health::Health,
     launch::LaunchBuilder,
+    lifecycle::{self, Action, Conditions, Now, Stage, Step},
     peers::{Blocked, Peers, Reaction},
     removals::{Removals, UserData},
     setup,
     shortages::Shortages,
-    startup,
+    starts, startup,
     termination::Termination,
     test_pauses, time_limits,
 };
 use crate::{
-    agent::reconcile::{Action, Capacity, StopCause},
-    attempt_dir::{DataDir, Ended, Exit, Found, FoundState, Intent, Launch, outcome_now},
+    agent::reconcile::{Capacity, StopCause},
+    attempt_dir::{DataDir, Ended, Found, FoundState, Held, Intent, Launch, outcome_now},
     cgroup,
     config::Config,
-    connection::{
-        contact::{Contact, last_renewal},
-        identity::Identity,
-    },
+    connection::{contact::Contact, identity::Identity},
     driver::{docker, secrets::SecretEnv},
     gpu::{
         GpuSnapshot, Gpus, ReportedGpus,
@@ -40,9 +38,13 @@ use crate::{
     },
     metrics::Recorder,
     pressure::{self, Pressure},
-    staging::{self, Failure, Staged, Transfers, needs_staging},
+    project::datasets,
+    staging::{self, Failure, Staged, Transfers},
     supervisor::{Event, Events, Supervisor},
-    system::{clock::BootTime, logind, machine},
+    system::{
+        clock::{BootTime, wall_clock},
+        logind, machine,
+    },
 };
 use drigs_client::{
     rpc::session::{Report, Welcome},
@@ -50,7 +52,7 @@ use drigs_client::{
 };
 use drigs_core::model::{
     Assignment, AttemptId, EndReason, Ending, Epoch, HostPaths, HostStatus, IndexSet, JobSpec,
-    LostAfter, Millis, StopReason,
+    Millis, StopReason,
 };
 
 pub struct Runner {
@@ -63,8 +65,8 @@ pub struct Runner {
     pub pressure: Pressure,
     pub termination: Termination,
     pub transfers: Transfers,
-    /// The attempts that have finished downloading their input data and are waiting to start.
-    staged: BTreeMap<AttemptId, Box<Staged>>,
+    /// When a report is due for the attempts that have started since the last one.
+    pub start_report_at: Option<Instant>,
     boot_id: String,
     config: Arc<Config>,
     supervisor: Supervisor,
@@ -82,6 +84,8 @@ pub struct Runner {
 /// Maximum time between the stop signal and SIGKILL for a job that exceeds its VRAM or fills a disk. It is short because other
 /// jobs need what it takes.
 const EVICTION_GRACE: Millis = Millis::from_secs(5);
+/// How long the report of a start waits, in case the attempt ends. The leader then commits once instead of twice.
+const START_REPORT_DELAY: Duration = Duration::from_millis(10);
 
 impl Runner {
     /// Detects the machine's GPUs, Docker and cgroups, and takes over the attempts `found` on disk from before the worker
@@ -111,7 +115,7 @@ impl Runner {
         let (chunks, has_private_accounts) = (transfers.cache.clone(), config.run_as.is_per_user());
         let mut runner = Runner {
             transfers,
-            pressure: Pressure::start(config.clone(), dir.clone(), chunks.clone())?,
+            pressure: Pressure::start(config.clone(), dir.clone())?,
             removals: Removals::start(UserData { dir: dir.clone(), chunks, has_private_accounts }),
             shortages: Shortages::default(),
             peers: Peers::default(),
@@ -119,9 +123,9 @@ impl Runner {
             idle_guard: IdleGuard::default(),
             unused_gpus: UnusedGpus::default(),
             host: machine::host_status(),
-            staged: BTreeMap::new(),
+            start_report_at: None,
             boot_id: boot_id.clone(),
-            attempts: Attempts::adopt(found, *epoch),
+            attempts: Attempts::default(),
             builder,
             disk,
             events,
@@ -133,45 +137,50 @@ impl Runner {
             health: Health::default(),
             cleaner: Cleaner::default(),
         };
-        found.iter().for_each(|found| runner.resume_uploads(found, *epoch));
+        for found in found {
+            runner.adopt(found, *epoch).await;
+        }
         Ok(runner)
     }
 
-    /// Resumes the uploads of an attempt that the worker found on disk at startup, and records its result if it has ended. `epoch`
-    /// is the machine's reboot count. An attempt from before the last reboot uploads nothing, because the controllers would reject
-    /// the data.
-    fn resume_uploads(&mut self, Found { attempt, launch, state }: &Found, epoch: Epoch) {
-        match state {
-            FoundState::NeverStarted => {}
-            FoundState::Running { .. } | FoundState::SupervisorLost { .. } => {
-                self.transfers.adopt(*attempt)
+    /// Rebuilds the stage of an attempt that was found on disk at startup. `epoch` is the machine's reboot count.
+    async fn adopt(&mut self, found: &Found, epoch: Epoch) {
+        let (attempt, launch) = (found.attempt, found.launch.as_ref());
+        let held = launch.map_or_else(|| Held { epoch, ..Held::default() }, |it| it.held.clone());
+        // The controllers accept no uploads for an attempt from before a reboot.
+        let may_upload = held.epoch >= epoch;
+        self.attempts.adopt(attempt, held, launch.map(|it| it.nonce.clone()).unwrap_or_default());
+        match &found.state {
+            FoundState::NeverStarted => {
+                let message = "the worker restarted before the attempt started";
+                self.end(attempt, outcome_now(EndReason::NodeLost, message));
             }
+            FoundState::Running { shim, main } => {
+                self.attempts.set_shim(attempt, *shim);
+                main.inspect(|_| self.read_step(attempt));
+                self.transfers.adopt(attempt);
+            }
+            FoundState::SupervisorLost { .. } => self.transfers.adopt(attempt),
             FoundState::Ended(exit) => {
-                // The controllers accept no uploads for an attempt from before a reboot.
-                if has_run(exit) && launch.as_ref().is_none_or(|it| it.held.epoch >= epoch) {
-                    self.transfers.adopt(*attempt);
+                if exit.has_run() && may_upload {
+                    self.transfers.adopt(attempt);
                 }
-                exit.warning.iter().for_each(|text| self.attempts.add_warning(*attempt, text));
-                self.finish(*attempt, exit.to_ending());
+                exit.warning.iter().for_each(|text| self.attempts.add_warning(attempt, text));
+                self.on_exit(attempt, exit.to_ending()).await;
             }
         }
     }
 
-    /// Prepares for a new session with a leader. If the worker has joined a different cluster, discards the downloads of attempts
-    /// that have not started, because the same attempt id may belong to another job there.
+    /// Prepares for a new session with a leader.
     pub fn begin_session(&mut self, is_new_cluster: bool) {
-        self.attempts.begin_session(is_new_cluster);
+        let outdated = self.attempts.begin_session(is_new_cluster);
+        outdated.into_iter().for_each(|attempt| self.transfers.cancel(attempt));
         self.metrics.begin_session();
         self.delete_jobs(IndexSet::new());
-        let live = self.attempts.live().map(|(id, _)| id);
-        let outdated: Vec<_> = live
-            .filter(|id| is_new_cluster && self.attempts.stage(*id) == Stage::Downloading)
-            .collect();
-        for attempt in &outdated {
-            self.transfers.cancel(*attempt);
-            self.staged.remove(attempt);
-        }
-        self.attempts.remove(&outdated);
+    }
+
+    pub fn assign(&mut self, assignments: Vec<Assignment>) {
+        self.attempts.assign(assignments, now());
     }
 
     /// Applies the cluster's settings.
@@ -203,8 +212,8 @@ impl Runner {
         loop {
             tokio::select! {
                 done = &mut work => return done,
-                Some(event) = self.events.next() => self.on_event(event),
-                (attempt, event) = self.transfers.next() => self.on_transfer(attempt, event),
+                Some(event) = self.events.next() => self.on_event(event).await,
+                (attempt, event) = self.transfers.next() => self.on_transfer(attempt, event).await,
                 () = self.gpus.changed() => self.guard_vram().await,
                 event = self.pressure.next() => self.on_pressure(event).await,
                 left = self.termination.next_notice() => self.vacate(left).await,
@@ -214,24 +223,28 @@ impl Runner {
 
     /// Builds the worker's next status report for the leader, and marks the current state as reported.
     pub fn take_report(&mut self, number: u64, reported: &mut ReportedGpus) -> Report {
+        self.check_setups();
         self.attempts.mark_reported();
+        self.start_report_at = None;
         let snapshot = self.offered_gpus();
         let attempts: Vec<_> = self.attempts.reports().collect();
         let waits = self.transfers.room.current();
         waits.iter().for_each(|(attempt, reason)| self.attempts.add_warning(*attempt, reason));
         let problems =
             self.shortages.problems().chain(self.pressure.problem()).chain(self.removals.problem());
-        let executing =
-            self.attempts.live().filter(|it| self.attempts.stage(it.0) == Stage::Executing);
-        let in_setup = executing
-            .filter_map(|it| self.attempts.assignment(it.0))
-            .filter(|it| setup::is_pending(self.dir(), it));
-        let in_setup = in_setup.map(|it| (it.attempt, String::from("in its setup")));
+        let activities = self.attempts.live().filter_map(|(id, _)| Some((id, self.activity(id)?)));
+        let slow_datasets = self.transfers.fills.slow();
         Report {
             number,
-            activities: self.transfers.activities().chain(in_setup).collect(),
-            releasable: self.attempts.release(),
-            slow_datasets: self.transfers.fills.slow(),
+            activities: activities.collect(),
+            releasable: self.attempts.release(now()),
+            complete_datasets: slow_datasets
+                .first()
+                .map(|_| datasets::complete(self.dir()))
+                .unwrap_or_default(),
+            slow_datasets,
+            in_setup: self.in_setup(),
+            deleted: self.cleaner.deletions(),
             problems: problems.chain(self.gpus.problems()).collect(),
             without_room: waits.into_iter().map(|(attempt, _)| attempt).collect(),
             host: Some(machine::refresh_status(&mut self.host, !attempts.is_empty())),
@@ -248,6 +261,33 @@ impl Runner {
             warnings: self.attempts.warnings(),
             metrics: self.metrics.take_updates(),
         }
+    }
+
+    /// Describes what an attempt is doing before or after its command.
+    fn activity(&self, attempt: AttemptId) -> Option<String> {
+        let doing = match self.attempts.stage(attempt) {
+            Stage::Downloading => "downloading its data",
+            Stage::Uploading { .. } => "uploading its results",
+            stage => return (stage.step()? == Step::Setup).then(|| String::from("in its setup")),
+        };
+        Some(format!("{doing} ({} so far)", self.transfers.transferred(attempt)))
+    }
+
+    pub fn in_setup(&self) -> Vec<AttemptId> {
+        self.attempts.select(|it| it.step() == Some(Step::Setup))
+    }
+
+    /// Notices the setups that have ended.
+    pub fn check_setups(&mut self) {
+        for attempt in self.in_setup() {
+            self.read_step(attempt);
+            self.attempts.needs_report |= self.attempts.stage(attempt).step() != Some(Step::Setup);
+        }
+    }
+
+    fn read_step(&mut self, attempt: AttemptId) {
+        let step = setup::step(&self.dir().attempt(attempt));
+        self.attempts.handle(attempt, lifecycle::Event::Reached(step), now());
     }
 
     /// Returns the GPUs to offer to the scheduler. A card whose MIG layout changed is withheld while an attempt still uses the
@@ -284,10 +324,13 @@ impl Runner {
         let mut is_delivered = true;
         for attempt in self.attempts.unassigned() {
             if !self.dir().attempt(attempt).must_be_killed() {
-                self.stop(attempt, StopCause::NotOurs).await;
+                self.send(attempt, lifecycle::Event::Stop(StopCause::NotOurs)).await;
                 // An attempt without a directory has no shim that could resume it.
-                is_delivered &= !self.attempts.can_stop(attempt)
-                    || self.dir().attempt(attempt).path().try_exists().is_ok_and(|it| !it);
+                is_delivered &=
+                    matches!(
+                        self.attempts.stage(attempt),
+                        Stage::Executing { is_stopping: true, .. }
+                    ) || self.dir().attempt(attempt).path().try_exists().is_ok_and(|it| !it);
             }
         }
         is_delivered
@@ -297,7 +340,8 @@ impl Runner {
         self.transfers.prune();
         self.peers.prune(|it| self.attempts.assignment(it).is_some());
         self.cleaner.prune(self.supervisor.dir(), &self.builder.groups, self.config.retention);
-        self.cleaner.trim_caches(self.supervisor.dir(), self.config.cache_limits);
+        let assigned = self.attempts.assigned().cloned().collect();
+        self.cleaner.trim_caches(self.supervisor.dir(), self.config.cache_limits, assigned);
     }
 
     pub fn delete_jobs(&mut self, jobs: IndexSet) {
@@ -312,6 +356,7 @@ impl Runner {
     }
 
     pub async fn on_heartbeat(&mut self) {
+        self.cleaner.update_deletions(self.supervisor.dir());
         // Probe the disk, so that no job has to fail to show that it is still full.
         if self.health.is_probe_due() {
             self.attempts.needs_report = true;
@@ -332,14 +377,14 @@ impl Runner {
     }
 
     pub async fn on_peers_checked(&mut self, attempt: AttemptId, blocked: Option<Blocked>) {
-        let is_waiting = self.attempts.waiting().any(|it| it.attempt == attempt);
+        let is_waiting = *self.attempts.stage(attempt) == Stage::Waiting;
         match self
             .attempts
             .assignment(attempt)
             .zip(blocked)
             .map(|(it, blocked)| self.peers.react(it, blocked))
         {
-            Some(Reaction::End(outcome)) if is_waiting => self.attempts.skip(attempt, *outcome),
+            Some(Reaction::End(outcome)) if is_waiting => self.end(attempt, *outcome),
             Some(Reaction::End(_)) => {}
             Some(Reaction::Warn(text)) => {
                 self.attempts.add_warning(attempt, &text);
@@ -351,7 +396,7 @@ impl Runner {
         self.start_waiting().await;
     }
 
-    pub fn on_event(&mut self, event: Event) {
+    pub async fn on_event(&mut self, event: Event) {
         match event {
             Event::Started { attempt, shim, main } => {
                 if self
@@ -361,27 +406,32 @@ impl Runner {
                 {
                     drigs_client::spawn(test_pauses::run(self.dir().attempt(attempt), main));
                 }
-                self.attempts.set_running(attempt, shim);
+                self.attempts.set_shim(attempt, shim);
+                self.read_step(attempt);
+                self.start_report_at.get_or_insert_with(|| Instant::now() + START_REPORT_DELAY);
+                self.attempts.needs_report |= starts::is_urgent(self.attempts.assignment(attempt));
                 self.metrics.on_start(attempt, shim);
                 self.attempts.needs_report |= self.health.problem().is_some();
                 self.health = Health::default();
                 return;
             }
             Event::Ended { attempt, exit } if attempt.is_preparation() => {
-                self.finish(attempt, exit.to_ending())
+                self.on_exit(attempt, exit.to_ending()).await
             }
             Event::Ended { attempt, exit } => {
                 self.metrics.on_exit(attempt, &exit);
                 exit.warning.iter().for_each(|text| self.attempts.add_warning(attempt, text));
                 // A short attempt reports no start, so its end is the proof that this worker can start jobs.
-                if matches!(exit.ended, Ended::Exit(_)) && !self.attempts.is_running(attempt) {
+                if matches!(exit.ended, Ended::Exit(_))
+                    && self.attempts.stage(attempt).step() == Some(Step::Starting)
+                {
                     self.health = Health::default();
                 }
                 if let Ended::WorkerFailed { message } = &exit.ended {
                     self.health.start_failed(attempt, message);
                     self.builder.docker.recheck();
                 }
-                if !has_run(&exit) {
+                if !exit.has_run() {
                     self.transfers.cancel(attempt);
                 }
                 let assignment = self.attempts.assignment(attempt);
@@ -391,7 +441,7 @@ impl Runner {
                     None => Some(exit.to_ending()),
                 };
                 if let Some(outcome) = outcome {
-                    self.judge(attempt, outcome);
+                    self.judge(attempt, outcome).await;
                 }
             }
             Event::Unpausable { attempt } => {
@@ -406,17 +456,23 @@ impl Runner {
         self.attempts.needs_report = true;
     }
 
-    pub fn on_transfer(&mut self, attempt: AttemptId, event: staging::Event) {
+    pub async fn on_transfer(&mut self, attempt: AttemptId, event: staging::Event) {
         match event {
-            staging::Event::Downloaded(staged) => _ = self.staged.insert(attempt, staged),
-            staging::Event::DownloadFailed(failure) => self.fail_start(attempt, failure),
-            staging::Event::Captured => self.attempts.set_captured(attempt),
+            staging::Event::Downloaded => self.send(attempt, lifecycle::Event::Downloaded).await,
+            staging::Event::DownloadFailed(failure) => {
+                let outcome = self.start_failure(attempt, failure);
+                self.end(attempt, outcome);
+            }
+            staging::Event::Captured => {
+                self.send(attempt, lifecycle::Event::Captured).await;
+                self.attempts.needs_report |= self.attempts.has_gpus(attempt);
+            }
             staging::Event::Uploaded(outcome) => {
                 // A successful attempt's message lists what was not stored. As a warning, it also appears outside `inspect`.
                 if let (EndReason::Success, Some(message)) = (outcome.reason, &outcome.message) {
                     self.attempts.add_warning(attempt, message);
                 }
-                self.attempts.finish(attempt, outcome);
+                self.end(attempt, outcome);
             }
         }
     }
@@ -427,19 +483,19 @@ impl Runner {
             pressure::Event::Stop(attempt, why) => {
                 self.enforce(attempt, Verdict::End(why), EndReason::DiskFull, EVICTION_GRACE).await
             }
-            pressure::Event::Judged(attempt, outcome) => self.finish(attempt, outcome),
+            pressure::Event::Judged(attempt, outcome) => self.on_exit(attempt, outcome).await,
         }
     }
 
-    /// Finishes an attempt that has exited, unless it must first be known who has filled the disk.
-    fn judge(&mut self, attempt: AttemptId, outcome: Ending) {
+    /// Handles an exit, unless it must first be known who has filled the disk.
+    async fn judge(&mut self, attempt: AttemptId, outcome: Ending) {
         if let Some(outcome) = self.pressure.judge(attempt, outcome) {
-            self.finish(attempt, outcome);
+            self.on_exit(attempt, outcome).await;
         }
     }
 
-    fn fail_start(&mut self, attempt: AttemptId, failure: Failure) {
-        let outcome = match failure {
+    fn start_failure(&mut self, attempt: AttemptId, failure: Failure) -> Ending {
+        match failure {
             Failure::Job(message) => outcome_now(EndReason::StartFailed, &message),
             Failure::Cluster(message) => outcome_now(EndReason::NodeLost, &message),
             Failure::Worker(message) => {
@@ -447,183 +503,174 @@ impl Runner {
                 self.prune();
                 outcome_now(EndReason::NodeLost, &message)
             }
-        };
-        self.attempts.finish(attempt, outcome);
+        }
     }
 
-    /// Handles an attempt that has exited: queues its outcome for the leader, or first starts uploading its results if it has any.
-    fn finish(&mut self, attempt: AttemptId, mut outcome: Ending) {
+    /// Handles an exit whose cause is known.
+    async fn on_exit(&mut self, attempt: AttemptId, mut outcome: Ending) {
         outcome.metrics = self.metrics.remove(attempt);
         if self.attempts.has_gpus(attempt)
             && let Some(time) = setup::duration(&self.dir().attempt(attempt), &outcome)
         {
             outcome.metrics.get_or_insert_default().setup = time;
         }
-        let assignment = self.attempts.assignment(attempt);
-        if assignment.is_none() && self.attempts.is_current() {
-            self.transfers.cancel(attempt);
-        }
-        match self.transfers.finish(attempt, outcome.clone(), assignment) {
-            Some(outcome) => self.attempts.finish(attempt, outcome),
-            None => self.attempts.set_uploading(attempt, &outcome),
-        }
+        let is_ours = self.attempts.is_ours(attempt);
+        self.send(attempt, lifecycle::Event::Exited { outcome, is_ours }).await;
     }
 
     /// Finishes the failed GPU attempts whose cause is now known, then starts the attempts that were waiting for their resources. A
     /// GPU job's failure is held back until the next poll of the GPU driver, which shows whether a GPU fault caused it.
     pub async fn collect_gpu_outcomes(&mut self) {
         self.gpus.update(self.attempts.executing_gpus());
-        self.gpus.take_outcomes().into_iter().for_each(|(id, outcome)| self.judge(id, outcome));
+        for (attempt, outcome) in self.gpus.take_outcomes() {
+            self.judge(attempt, outcome).await;
+        }
         self.start_waiting().await;
     }
 
     /// Handles all queued local events, such as job exits, then starts the assigned attempts for which resources are now free.
     pub async fn start_waiting(&mut self) {
         while let Some(Some(event)) = unconstrained(self.events.next()).now_or_never() {
-            self.on_event(event);
+            self.on_event(event).await;
         }
-        if self.attempts.waiting().next().is_some() || !self.staged.is_empty() {
+        if self.attempts.has_waiting() {
             self.reconcile().await;
         }
     }
 
-    /// Starts and stops attempts so that the worker runs what the leader has assigned. Once the cluster has recorded an attempt's
-    /// result, moves its directory to `finished/`.
+    /// Starts, stops and archives attempts, so that the worker runs what the leader has assigned.
     pub async fn reconcile(&mut self) {
         let capacity = Capacity { cpus: self.config.cpus, memory: self.builder.memory() };
-        let (mut launches, mut committed) = (Vec::new(), Vec::new());
         let blocker = self.start_blocker();
         self.gpus.update(self.attempts.executing_gpus());
-        for action in self.attempts.plan(capacity) {
-            match action {
-                Action::Start(id) => match &blocker {
-                    None => launches.extend(self.prepare(id).await.map(|it| (it, None))),
-                    // The attempt was placed before the controllers knew of the problem. The task can restart elsewhere at once.
-                    Some(why) => self.attempts.skip(id, outcome_now(EndReason::NodeLost, why)),
-                },
-                Action::Stop(id, cause) => self.stop(id, cause).await,
-                Action::Decline(id, reason) => {
-                    let message = "the attempt was stopped before it started";
-                    self.attempts.skip(id, outcome_now(end_reason(reason), message));
-                }
-                Action::Account(id) => {
-                    let message = "the worker has no record of the attempt";
-                    let stored = self.dir().find(id).and_then(|dir| dir.exit());
-                    let lost = || outcome_now(EndReason::NodeLost, message);
-                    let outcome = stored.map_or_else(lost, |exit| exit.to_ending());
-                    self.attempts.skip(id, self.transfers.without_upload(id, outcome));
-                }
-                Action::Forget(id) => committed.push(id),
-            }
-        }
-        for (attempt, staged) in std::mem::take(&mut self.staged) {
-            launches.extend(self.prepare_staged(attempt, staged).await);
-        }
-        launches.iter().for_each(|(launch, _)| self.metrics.insert(launch));
-        if !launches.is_empty()
-            && let Err(error) = self.supervisor.start_with_secrets(launches).await
-        {
-            error!(%error, "cannot start new attempts: the worker's process supervisor is unavailable");
-        }
+        let actions = self.attempts.reconcile(capacity, now(), &mut |it| {
+            let is_cleanup = it.spec.labels.contains_key(JobSpec::CLEANUP_LABEL);
+            let low_disk = self.pressure.problem().filter(|_| !is_cleanup);
+            let removal = self.removals.admit(it);
+            let is_undecided =
+                !starts::is_leased(it, &self.contact, self.supervisor.dir(), &self.boot_id)
+                    || !self.peers.admit(it)
+                    || self.gpus.is_checking(&it.slice.gpus)
+                    || removal == Ok(false);
+            let refusal = low_disk.map(|it| (EndReason::NodeLost, it.cause));
+            let refusal = refusal.or(removal.err().map(|why| (EndReason::StartFailed, why)));
+            Conditions { blocker: blocker.clone(), is_undecided, refusal }
+        });
+        self.perform(actions).await;
         time_limits::publish(&mut self.attempts, self.supervisor.dir());
-        if !committed.is_empty() {
-            self.archive(committed);
+    }
+
+    /// Passes an event to an attempt, and performs the resulting action.
+    async fn send(&mut self, attempt: AttemptId, event: lifecycle::Event) {
+        if let Some(action) = self.attempts.handle(attempt, event, now()) {
+            self.perform(vec![(attempt, action)]).await;
         }
     }
 
-    /// Returns the command, environment and limits with which to start an attempt. Returns `None` if it cannot start now; if it
-    /// needs input data, begins the download.
-    async fn prepare(&mut self, attempt: AttemptId) -> Option<Launch> {
-        let assignment = self.attempts.assignment(attempt).filter(|it| self.is_leased(it))?;
-        if !self.peers.admit(assignment) || self.gpus.is_checking(&assignment.slice.gpus) {
-            return None;
-        }
-        let admitted = match self.pressure.problem() {
-            Some(low) if !assignment.spec.labels.contains_key(JobSpec::CLEANUP_LABEL) => {
-                Err(outcome_now(EndReason::NodeLost, &low.cause))
+    fn end(&mut self, attempt: AttemptId, outcome: Ending) {
+        self.attempts.handle(attempt, lifecycle::Event::Finished(outcome), now());
+    }
+
+    /// Performs the actions of the attempts' state machines. Launches and archives are done in batches.
+    fn perform(&mut self, actions: Vec<(AttemptId, Action)>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let (mut launches, mut committed) = (Vec::new(), Vec::new());
+            for (id, action) in actions {
+                let mut outcome = None;
+                match action {
+                    Action::Download => outcome = self.download(id).await.err(),
+                    Action::CancelDownload => self.transfers.cancel(id),
+                    Action::Launch => {
+                        outcome = self.prepare_launch(id).await.map(|it| launches.push(it)).err()
+                    }
+                    Action::Stop(cause) => {
+                        let (dir, has_results) =
+                            (self.dir().attempt(id), self.transfers.has_results(id));
+                        self.send_stop(id, self.termination.intent(cause, &dir, has_results)).await;
+                    }
+                    Action::Enforce(intent) => {
+                        self.append_notice(id, &format!("stopping this job: {}", intent.by));
+                        self.send_stop(id, intent).await;
+                    }
+                    Action::Upload(exit) => {
+                        outcome = self.transfers.finish(id, exit, self.attempts.assignment(id))
+                    }
+                    Action::ShortenRetries => self.transfers.shorten_retries(id),
+                    Action::Abandon(exit) => outcome = Some(self.transfers.abandon(id, exit)),
+                    Action::Account => {
+                        let stored = self.dir().find(id).and_then(|dir| dir.exit());
+                        let lost = || {
+                            outcome_now(
+                                EndReason::NodeLost,
+                                "the worker has no record of the attempt",
+                            )
+                        };
+                        outcome = Some(
+                            self.transfers
+                                .abandon(id, stored.map_or_else(lost, |it| it.to_ending())),
+                        );
+                    }
+                    Action::Archive => committed.push(id),
+                }
+                outcome.into_iter().for_each(|outcome| self.end(id, outcome));
             }
-            Some(_) | None => self
-                .removals
-                .admit(assignment)
-                .map_err(|it| outcome_now(EndReason::StartFailed, &it)),
-        };
-        if admitted != Ok(true) {
-            admitted.err().into_iter().for_each(|outcome| self.attempts.skip(attempt, outcome));
-            return None;
-        }
-        if needs_staging(&assignment.spec) || attempt.is_preparation() {
-            let assignment = assignment.clone();
-            let account = self.builder.account(&assignment, &mut self.health).await;
-            let account = account.map_err(|outcome| self.attempts.skip(attempt, outcome)).ok()?;
-            self.attempts.insert_downloading(&assignment);
-            self.transfers.download(assignment, account);
-            return None;
-        }
-        let built = self.builder.build(assignment, None, &self.gpus, &mut self.health).await;
-        let launch = built.map_err(|outcome| self.attempts.skip(attempt, outcome)).ok()?;
-        self.attempts.insert(&launch);
-        self.transfers.watch(attempt, false);
-        Some(launch)
+            if !launches.is_empty()
+                && let Err(error) = self.supervisor.start_with_secrets(launches).await
+            {
+                error!(%error, "cannot start new attempts: the worker's process supervisor is unavailable");
+            }
+            if !committed.is_empty() {
+                self.archive(committed);
+            }
+        })
     }
 
-    /// Prepares to start an attempt whose input data has been downloaded: creates its directory, and returns its start settings and
-    /// secrets. Returns `None` if that fails. Also returns `None`, and keeps the download for later, if the worker is not sure that
-    /// the attempt is still assigned to it.
-    async fn prepare_staged(
+    async fn download(&mut self, attempt: AttemptId) -> Result<(), Ending> {
+        let assignment = self.attempts.assignment(attempt).expect("it was just admitted").clone();
+        let account = self.builder.account(&assignment, &mut self.health).await?;
+        self.transfers.download(assignment, account);
+        Ok(())
+    }
+
+    /// Returns the settings and secrets with which to start an attempt. Its download, if it has one, becomes its directory.
+    async fn prepare_launch(
         &mut self,
         attempt: AttemptId,
-        staged: Box<Staged>,
-    ) -> Option<(Launch, Option<SecretEnv>)> {
-        let is_valid = |it: &&Assignment| {
-            self.attempts.is_current()
-                && self.is_leased(it)
-                && !self.gpus.is_checking(&it.slice.gpus)
-        };
-        let Some(assignment) = self.attempts.assignment(attempt).filter(is_valid) else {
-            self.staged.insert(attempt, staged);
-            return None;
-        };
-        let built =
-            self.builder.build(assignment, Some(&staged), &self.gpus, &mut self.health).await;
-        let replaced = HostPaths::of(&assignment.spec).directory;
-        let replaced = replaced.filter(|_| staged.directories.is_private);
-        let launch = built.map_err(|outcome| self.attempts.finish(attempt, outcome)).ok()?;
-        let Staged { plan, secrets, draft, .. } = *staged;
-        let (dir, record, boot_id) =
-            (self.dir().attempt(attempt), launch.clone(), self.boot_id.clone());
-        let created = spawn_blocking(move || dir.create_from(draft.path(), record, &boot_id)).await;
-        if let Err(error) = created.map_err(io::Error::from).flatten() {
-            let message = format!("cannot write to {}: {error}", self.dir().attempts().display());
-            self.fail_start(attempt, Failure::Worker(message));
-            return None;
+    ) -> Result<(Launch, Option<SecretEnv>), Ending> {
+        let assignment = self.attempts.assignment(attempt).expect("it was just admitted");
+        let staged = self.transfers.take_download(attempt);
+        let launch =
+            self.builder.build(assignment, staged.as_deref(), &self.gpus, &mut self.health).await?;
+        let (mut has_results, mut locks, mut job_secrets) = (false, Vec::new(), None);
+        if let Some(staged) = staged {
+            let replaced = HostPaths::of(&assignment.spec).directory;
+            let Staged { plan, secrets, draft, directories, dataset_locks, .. } = *staged;
+            (has_results, locks, job_secrets) = (plan.has_results(), dataset_locks, secrets);
+            let (dir, record, boot_id) =
+                (self.dir().attempt(attempt), launch.clone(), self.boot_id.clone());
+            let created =
+                spawn_blocking(move || dir.create_from(draft.path(), record, &boot_id)).await;
+            if let Err(error) = created.map_err(io::Error::from).flatten() {
+                let message =
+                    format!("cannot write to {}: {error}", self.dir().attempts().display());
+                return Err(self.start_failure(attempt, Failure::Worker(message)));
+            }
+            if let Some(directory) = replaced.filter(|_| directories.is_private) {
+                let text = format!(
+                    "this worker cannot enter `{directory}`, where the job was submitted, so it runs in a new, empty directory: use `--files .` to upload a copy"
+                );
+                self.attempts.add_warning(attempt, &text);
+            }
         }
-        self.attempts.insert(&launch);
-        if let Some(directory) = replaced {
-            let text = format!(
-                "this worker cannot enter `{directory}`, where the job was submitted, so it runs in a new, empty directory: use `--files .` to upload a copy"
-            );
-            self.attempts.add_warning(attempt, &text);
-        }
-        self.transfers.watch(attempt, plan.has_results());
-        Some((launch, secrets))
-    }
-
-    /// Whether the worker has heard from the controllers recently enough to start this attempt. If not, they may already have
-    /// declared the attempt lost and restarted its task on another worker.
-    fn is_leased(&self, assignment: &Assignment) -> bool {
-        let silence = BootTime::now().since(self.contact.last());
-        let is_renewed = |length: Millis| {
-            let renewed = || last_renewal(self.dir(), &self.boot_id).unwrap_or_default();
-            silence < length || BootTime::now().since(renewed()) < length
-        };
-        !matches!(assignment.lost_after, LostAfter::After(limit) if silence >= limit)
-            && assignment.run_lease.is_none_or(is_renewed)
+        self.attempts.set_launch(&launch);
+        self.metrics.insert(&launch);
+        self.transfers.watch(attempt, has_results, locks);
+        Ok((launch, job_secrets))
     }
 
     /// Moves the directories of finished attempts to `finished/` in the background. If that fails, the worker reports those
     /// attempts again after its next restart.
     fn archive(&mut self, attempts: Vec<AttemptId>) {
-        self.attempts.remove(&attempts);
         attempts.iter().for_each(|attempt| _ = self.metrics.remove(*attempt));
         let forget = self.supervisor.forget(attempts.clone());
         drigs_client::spawn(cleanup::archive(
@@ -641,67 +688,25 @@ impl Runner {
             warn!(%left, "termination notice received; stopping all jobs so that they can be requeued");
             self.attempts.needs_report = true;
             for attempt in self.attempts.live().map(|(id, _)| id).collect::<Vec<_>>() {
-                self.stop(attempt, StopCause::Ordered(StopReason::Preempted)).await;
+                self.send(
+                    attempt,
+                    lifecycle::Event::Stop(StopCause::Ordered(StopReason::Preempted)),
+                )
+                .await;
             }
         }
     }
 
     /// Only the worker knows for certain that the command has not begun, so the leader does not stop the attempt itself.
-    pub fn hand_over(&mut self, attempt: AttemptId) {
-        if self.transfers.is_downloading(attempt) {
-            self.transfers.cancel(attempt);
-            let message = "other jobs got its GPUs while its dataset is being downloaded";
-            self.attempts.finish(attempt, outcome_now(EndReason::Preempted, message));
-        }
-    }
-
-    async fn stop(&mut self, attempt: AttemptId, cause: StopCause) {
-        let is_preempted = cause == StopCause::Ordered(StopReason::Preempted);
-        let (reason, by) = match cause {
-            StopCause::Ordered(_) if is_preempted && self.termination.is_announced() => {
-                (EndReason::Preempted, "the worker, because its machine is about to terminate")
-            }
-            StopCause::Ordered(reason @ StopReason::Requeue) => {
-                (end_reason(reason), Intent::BY_REQUEUE)
-            }
-            StopCause::Ordered(reason) => (end_reason(reason), "the controllers"),
-            StopCause::NotOurs => {
-                (EndReason::NodeLost, "the worker, because the task is no longer assigned to it")
-            }
-        };
-        match self.attempts.stage(attempt) {
-            Stage::Executing => {}
-            // The results of a cancelled or preempted job are uploaded too.
-            Stage::Uploading if cause != StopCause::NotOurs => {
-                return self.transfers.shorten_retries(attempt);
-            }
-            Stage::Downloading | Stage::Uploading => {
-                self.staged.remove(&attempt);
-                let unstarted =
-                    || outcome_now(reason, "the attempt was stopped while downloading its data");
-                let outcome = self.transfers.cancel(attempt).unwrap_or_else(unstarted);
-                return self.attempts.finish(attempt, outcome);
-            }
-        }
-        let mut intent = Intent { reason, by: by.to_owned(), notice: Millis(0), grace: Millis(0) };
-        // An unassigned attempt is killed at once, and only a preempted one gets time for a checkpoint.
-        if cause != StopCause::NotOurs
-            && let Ok(launch) = self.dir().attempt(attempt).prepared().map(|it| it.launch)
-        {
-            let notice = launch.checkpoints.and_then(|it| it.notice).filter(|_| is_preempted);
-            let notice = notice.map_or(Millis(0), |notice| notice.before);
-            (intent.notice, intent.grace) =
-                self.termination.fit(notice, launch.grace, self.transfers.has_results(attempt));
-        }
-        self.send_stop(attempt, intent).await;
+    pub async fn hand_over(&mut self, attempt: AttemptId) {
+        self.send(attempt, lifecycle::Event::HandOver).await;
     }
 
     async fn send_stop(&mut self, attempt: AttemptId, intent: Intent) {
-        self.attempts.set_stopping(attempt, true);
         info!(%attempt, reason = %intent.reason, by = intent.by, "stopping attempt");
         if let Err(error) = self.supervisor.stop(attempt, intent).await {
             warn!(%attempt, %error, "cannot stop the attempt; retrying after the leader's next update");
-            self.attempts.set_stopping(attempt, false);
+            self.attempts.handle(attempt, lifecycle::Event::StopIsOutdated, now());
         }
     }
 
@@ -724,7 +729,8 @@ impl Runner {
         let running = self.attempts.tenants().into_iter().filter(|tenant| tenant.shim.is_some());
         let assigned = running.filter_map(|tenant| self.attempts.assignment(tenant.attempt));
         let seen = Vec::from_iter(assigned.filter_map(|it| {
-            let is_watched = !it.slice.gpus.is_empty() && !setup::is_pending(self.dir(), it);
+            let is_watched = !it.slice.gpus.is_empty()
+                && self.attempts.stage(it.attempt).step() == Some(Step::Command);
             Some((it, snapshot.utilization_of(&it.slice.gpus).filter(|_| is_watched)?))
         }));
         let observations = Vec::from_iter(seen.iter().map(|(it, percents)| Observation {
@@ -755,13 +761,15 @@ impl Runner {
                 warn!(%attempt, text);
                 self.append_notice(attempt, &text);
             }
-            Verdict::End(by) if self.attempts.can_stop(attempt) => {
-                self.append_notice(attempt, &format!("stopping this job: {by}"));
+            Verdict::End(by) => {
                 let grace = self.attempts.assignment(attempt).map(|it| it.spec.stop.grace);
                 let grace = grace.unwrap_or(Millis(0)).min(max_grace);
-                self.send_stop(attempt, Intent { reason, by, notice: Millis(0), grace }).await;
+                self.send(
+                    attempt,
+                    lifecycle::Event::Enforce(Intent { reason, by, notice: Millis(0), grace }),
+                )
+                .await;
             }
-            Verdict::End(_) => {}
         }
     }
 
@@ -772,23 +780,6 @@ impl Runner {
     }
 }
 
-/// Whether the job's command may have been executed before the attempt ended, in which case there may be results to upload.
-fn has_run(exit: &Exit) -> bool {
-    match exit.ended {
-        Ended::StartFailed { .. } | Ended::NeverStarted => false,
-        Ended::WorkerFailed { .. } => exit.ran_for > Millis(0),
-        Ended::Exit(_)
-        | Ended::Signal(_)
-        | Ended::Stuck
-        | Ended::SupervisorLost
-        | Ended::Rebooted => true,
-    }
-}
-
-fn end_reason(reason: StopReason) -> EndReason {
-    match reason {
-        StopReason::User => EndReason::User,
-        StopReason::Preempted | StopReason::Requeue => EndReason::Preempted,
-        StopReason::GangFailed => EndReason::GangFailed,
-    }
+fn now() -> Now {
+    Now { wall: wall_clock(), boot: BootTime::now() }
 }

@@ -2,15 +2,15 @@
 
 use std::time::UNIX_EPOCH;
 
-use crate::attempt_dir::{AttemptDir, DataDir};
+use super::lifecycle::Step;
+use crate::attempt_dir::AttemptDir;
 use crate::project::{ENV_DIR, SETUP_DONE};
-use drigs_core::model::{Assignment, EndReason, Ending, Millis, Timestamp};
+use drigs_core::model::{EndReason, Ending, Millis, Timestamp};
 
-/// Whether an executing attempt is in its setup.
-pub fn is_pending(dir: &DataDir, Assignment { attempt, spec, .. }: &Assignment) -> bool {
-    let has = |name| dir.attempt(*attempt).path().join(name).exists();
-    // A container has a setup if it runs in Apptainer.
-    (spec.project().needs_setup() || spec.uses_container() && has(ENV_DIR)) && !has(SETUP_DONE)
+/// Returns the step of an attempt whose first process exists.
+pub fn step(dir: &AttemptDir) -> Step {
+    let has = |name| dir.path().join(name).exists();
+    if has(ENV_DIR) && !has(SETUP_DONE) { Step::Setup } else { Step::Command }
 }
 
 /// Returns the part of a finished attempt's run time that its setup took, if it had one.

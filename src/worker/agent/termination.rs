@@ -7,9 +7,11 @@ use tokio::{
     time::{Interval, MissedTickBehavior, interval},
 };
 
+use super::{lifecycle::end_reason, reconcile::StopCause};
+use crate::attempt_dir::{AttemptDir, Intent};
 use crate::config::Config;
 use crate::system::clock::{BootTime, wall_clock};
-use drigs_core::model::Millis;
+use drigs_core::model::{Millis, StopReason};
 
 /// Watches for a termination notice from SIGUSR1, `--notice-file` or `--lifetime`.
 pub struct Termination {
@@ -89,6 +91,30 @@ impl Termination {
         let Some(period) = &self.period else { return false };
         let now = BootTime::now();
         now >= period.end || (is_idle && now.since(period.start) >= LINGER)
+    }
+
+    /// Returns the request that stops an executing attempt.
+    pub fn intent(&self, cause: StopCause, dir: &AttemptDir, has_results: bool) -> Intent {
+        let is_preempted = cause == StopCause::Ordered(StopReason::Preempted);
+        let by = match cause {
+            StopCause::Ordered(_) if is_preempted && self.is_announced() => {
+                "the worker, because its machine is about to terminate"
+            }
+            StopCause::Ordered(StopReason::Requeue) => Intent::BY_REQUEUE,
+            StopCause::Ordered(_) => "the controllers",
+            StopCause::NotOurs => "the worker, because the task is no longer assigned to it",
+        };
+        let (reason, by) = (end_reason(cause), by.to_owned());
+        let mut intent = Intent { reason, by, notice: Millis(0), grace: Millis(0) };
+        // An unassigned attempt is killed at once, and only a preempted one gets time for a checkpoint.
+        if cause != StopCause::NotOurs
+            && let Ok(launch) = dir.prepared().map(|it| it.launch)
+        {
+            let notice = launch.checkpoints.and_then(|it| it.notice).filter(|_| is_preempted);
+            let notice = notice.map_or(Millis(0), |notice| notice.before);
+            (intent.notice, intent.grace) = self.fit(notice, launch.grace, has_results);
+        }
+        intent
     }
 
     /// Fits the stopping of a job into the time left before the machine terminates. Returns the job's time to save a checkpoint

@@ -19,6 +19,8 @@ use crate::system::clock::{BootTime, wall_clock};
 use crate::{cleanup::orphans, system::process::Process};
 use drigs_core::model::{AttemptId, Millis};
 
+/// Name of the subdirectory of an attempt's directory that holds its checkpoints if they have no other location on the host.
+pub const CHECKPOINTS: &str = "checkpoints";
 const OUTPUT: &str = "output";
 const TIME_LIMIT: &str = "time_limit.json";
 const PRIOR_CPU_TIME: &str = "prior_cpu_time.json";
@@ -206,6 +208,10 @@ impl AsRef<Path> for SocketPath {
 }
 
 impl AttemptDir {
+    pub(super) fn at(path: PathBuf) -> Self {
+        AttemptDir { path }
+    }
+
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -222,6 +228,11 @@ impl AttemptDir {
     /// Returns the working directory of a job submitted with `--files`.
     pub fn files(&self) -> PathBuf {
         self.path.join(FILES)
+    }
+
+    /// Returns the directories in this one to which the job itself has written: its working directory and its checkpoints.
+    pub(crate) fn own_dirs(&self) -> impl Iterator<Item = PathBuf> + use<> {
+        [self.files(), self.path.join(CHECKPOINTS)].into_iter().filter(|it| it.exists())
     }
 
     /// Returns the output files of all of the attempt's processes.

@@ -35,6 +35,7 @@
 //!     output.head           by the shim: the beginning of an output that exceeded its limit
 //!     exit.json             by the shim: the exit status and any remaining processes
 //!   finished/12.0.1/        result committed; kept until the output expires
+//!   deleted/12.0.1          an empty marker for a deleted only copy, until the leader has been told; see `room`
 //! ```
 //!
 //! `shim.json` is the *claim*. It is created with `link(2)`, which only one process can win, so repeated start requests never
@@ -61,8 +62,9 @@ pub use self::{
 };
 pub(crate) use self::{
     files::{allow_traversal, create_owned_dir},
+    layout::CHECKPOINTS,
     record::{Scratch, TMP_LINK, outcome_now},
-    retention::{KEEP, delete_jobs, free_space, remove_tmp, retry_with_space},
+    retention::{Archived, KEEP, delete_jobs, remove_tmp},
 };
 pub(crate) use crate::system::tree::remove as remove_tree;
 

@@ -404,6 +404,29 @@ impl Exit {
         self.finding = None;
     }
 
+    /// Whether the job's command may have been executed, in which case there may be results to upload.
+    pub(crate) fn has_run(&self) -> bool {
+        match self.ended {
+            Ended::StartFailed { .. } | Ended::NeverStarted => false,
+            Ended::WorkerFailed { .. } => self.ran_for > Millis(0),
+            Ended::Exit(_)
+            | Ended::Signal(_)
+            | Ended::Stuck
+            | Ended::SupervisorLost
+            | Ended::Rebooted => true,
+        }
+    }
+
+    /// Whether DRIGS or a failure of the machine ended the job, and not the job itself or its user.
+    pub(crate) fn was_interrupted(&self) -> bool {
+        match &self.stopped {
+            Some(Stopped { cause, by }) => {
+                *cause != StopCause::Intent(EndReason::User) && by != Intent::BY_REQUEUE
+            }
+            None => matches!(self.ended, Ended::Rebooted | Ended::SupervisorLost),
+        }
+    }
+
     pub fn is_final(&self) -> bool {
         match self.tree {
             Tree::Empty | Tree::Unkillable(_) => true,

@@ -1,19 +1,12 @@
-//! Removes the directories of finished attempts: according to a retention policy, to make room, or at a user's request.
+//! Removes the directories of finished attempts, according to a retention policy or at a user's request.
 
-use std::{
-    fs, io,
-    path::{Path, PathBuf},
-    time::{Duration, SystemTime},
-};
+use std::{fs, io, path::Path, time::Duration};
 
-use tracing::{info, warn};
+use tracing::warn;
 
 use super::record::TMP_LINK;
-use super::{DataDir, files::FILES, is_full};
-use crate::system::{
-    space::{Amount, Space},
-    tree,
-};
+use super::{AttemptDir, DataDir};
+use crate::system::{space::Amount, tree};
 use drigs_core::model::{AttemptId, IndexSet, Sort as _};
 
 /// Limits on the number, size and age of the finished attempts whose output a worker keeps. The newest are kept.
@@ -31,110 +24,35 @@ impl Default for Retention {
     }
 }
 
-/// Name of an empty file that marks an attempt whose results could not be uploaded. Such an attempt is exempt from the limits on
-/// number and size, and is the last to be deleted when new work needs the space.
-pub const KEEP: &str = "keep";
-/// Attempts are not evicted if together they have less than 1/N of what is needed.
-const USEFUL_DIVISOR: u64 = 16;
-/// Space that [`retry_with_space`] frees before each retry.
-const RETRY_BYTES: u64 = 1 << 20;
+/// The directory of a finished attempt.
+pub struct Archived {
+    pub dir: AttemptDir,
+    pub age: Duration,
+    pub size: Amount,
+}
 
-/// Deletes the directories of finished attempts that exceed the `retention` limits, and more if disk space is low. Returns the
-/// number deleted.
+/// Name of an empty file that marks an attempt whose results could not be uploaded.
+pub const KEEP: &str = "keep";
+
+/// Deletes the directories of finished attempts that exceed the `retention` limits. Only the age limits an attempt whose results are
+/// not stored, or that DRIGS stopped. Returns the number deleted.
 pub fn prune(dir: &DataDir, retention: &Retention) -> io::Result<usize> {
     let mut archived = Archived::list(dir)?;
-    archived.order_by_key(|archived| std::cmp::Reverse(archived.at));
-    let now = SystemTime::now();
-    let (mut kept, mut bytes, mut removed) = (Vec::new(), 0, 0);
+    archived.order_by_key(|archived| archived.age);
+    let (mut kept, mut bytes, mut removed) = (0, 0, 0);
     for archived in archived {
-        remove_tmp(&archived.path);
-        let age = now.duration_since(archived.at).unwrap_or_default();
-        if age <= retention.age && archived.path.join(KEEP).exists() {
+        remove_tmp(archived.dir.path());
+        if archived.age > retention.age {
+            removed += usize::from(archived.remove());
+        } else if archived.is_only_copy() {
             continue;
-        }
-        let too_many =
-            kept.len() >= retention.count || bytes + archived.size.bytes > retention.bytes;
-        if too_many || age > retention.age {
-            removed += usize::from(try_remove(&archived.path));
+        } else if kept >= retention.count || bytes + archived.size.bytes > retention.bytes {
+            removed += usize::from(archived.remove());
         } else {
-            bytes += archived.size.bytes;
-            kept.push(archived);
+            (kept, bytes) = (kept + 1, bytes + archived.size.bytes);
         }
     }
-    Ok(removed + evict(kept, Space::of(&dir.finished())?.shortfall()))
-}
-
-/// Frees `shortfall`, and returns the number of removed attempts. The largest go first, so that one careless job does not cost all
-/// others their output.
-fn evict(mut archived: Vec<Archived>, shortfall: Amount) -> usize {
-    let scarce = |it: Amount| if shortfall.bytes > 0 { it.bytes } else { it.inodes };
-    archived.order_by_key(|it| scarce(it.size));
-    let mut left: u64 = archived.iter().map(|it| scarce(it.size)).sum();
-    let (mut needed, mut removed) = (scarce(shortfall), 0);
-    while needed > 0
-        && left >= needed / USEFUL_DIVISOR
-        && let Some(Archived { path, size, .. }) = archived.pop()
-    {
-        left -= scarce(size);
-        // If the working directory is enough, the output stays.
-        let files = path.join(FILES);
-        if tree::usage(&files).is_ok_and(|it| scarce(it) >= needed) && tree::remove(&files).is_ok()
-        {
-            break;
-        }
-        if try_remove(&path) {
-            (needed, removed) = (needed.saturating_sub(scarce(size)), removed + 1);
-        }
-    }
-    removed
-}
-
-/// Deletes directories of finished attempts until `needed` bytes are freed, and up to `margin` more. Deletes nothing if all of them
-/// together are smaller than `needed`. Returns whether anything was deleted. Blocks.
-///
-/// Attempts with a working directory go first, then those with only output, then those marked [`KEEP`]; each kind oldest first.
-pub(crate) fn free_space(dir: &DataDir, needed: u64, margin: u64) -> bool {
-    let mut archived = Archived::list(dir).unwrap_or_else(|error| {
-        warn!(%error, "cannot list the directories of finished attempts");
-        Vec::new()
-    });
-    if archived.iter().map(|it| it.size.bytes).sum::<u64>() < needed {
-        return false;
-    }
-    archived.order_by_key(|Archived { path, at, .. }| {
-        (path.join(KEEP).exists(), !path.join(FILES).exists(), *at)
-    });
-    let (mut bytes, mut removed) = (0, 0);
-    for Archived { path, size, .. } in archived {
-        if bytes >= needed.saturating_add(margin) {
-            break;
-        }
-        if path.join(KEEP).exists() {
-            warn!(path = %path.display(), "the disk is full; deleting results that were not uploaded");
-        }
-        if try_remove(&path) {
-            (bytes, removed) = (bytes + size.bytes, removed + 1);
-        }
-    }
-    if removed > 0 {
-        info!(removed, bytes, "deleted directories of finished attempts to make room");
-    }
-    removed > 0
-}
-
-/// Runs `write`, which writes to the data directory. While it fails for lack of space, calls [`free_space`] and runs it again.
-pub(crate) fn retry_with_space<T>(
-    dir: &DataDir,
-    mut write: impl FnMut() -> io::Result<T>,
-) -> io::Result<T> {
-    let mut margin = RETRY_BYTES;
-    loop {
-        match write() {
-            Err(error) if is_full(&error) && free_space(dir, 0, margin) => {}
-            result => return result,
-        }
-        margin = margin.saturating_mul(2);
-    }
+    Ok(removed)
 }
 
 /// Deletes the directories of all finished attempts of the jobs with these ids. Blocks.
@@ -159,25 +77,29 @@ pub(crate) fn remove_tmp(attempt: &Path) {
     }
 }
 
-struct Archived {
-    path: PathBuf,
-    at: SystemTime,
-    size: Amount,
-}
-
 impl Archived {
     /// Reads `finished/`. Skips the directories that another thread deletes meanwhile.
-    fn list(dir: &DataDir) -> io::Result<Vec<Self>> {
-        let all = fs::read_dir(dir.finished())?.map(|entry| Archived::read(entry?.path()));
+    pub fn list(dir: &DataDir) -> io::Result<Vec<Self>> {
+        let all = fs::read_dir(dir.finished())?.map(|entry| {
+            let path = entry?.path();
+            // The directory last changes when the attempt ends, or just after that.
+            let age = fs::metadata(&path)?.modified()?.elapsed().unwrap_or_default();
+            // A directory that cannot be measured must not keep the others from being deleted.
+            let size = tree::usage(&path).unwrap_or_default();
+            Ok(Archived { dir: AttemptDir::at(path), age, size })
+        });
         all.filter(|it| !it.as_ref().is_err_and(is_gone)).collect()
     }
 
-    fn read(path: PathBuf) -> io::Result<Self> {
-        // The directory last changes when the attempt ends, or just after that.
-        let at = fs::metadata(&path)?.modified()?;
-        // A directory that cannot be measured must not keep the others from being deleted.
-        let size = tree::usage(&path).unwrap_or_default();
-        Ok(Archived { path, at, size })
+    /// Whether the attempt has results that are not stored, or has files and did not get to finish.
+    pub fn is_only_copy(&self) -> bool {
+        let was_interrupted = || self.dir.exit().is_none_or(|it| it.was_interrupted());
+        self.dir.path().join(KEEP).exists()
+            || (self.dir.own_dirs().next().is_some() && was_interrupted())
+    }
+
+    pub fn remove(&self) -> bool {
+        try_remove(self.dir.path())
     }
 }
 

@@ -212,62 +212,17 @@ fn prune_enforces_count_size_and_age() {
     check(Retention { bytes: 150 << 10, ..all }, &[1]);
 }
 
-/// Creates finished attempts of jobs 1 to 5 with 100 KiB each, oldest first. Job 1 has results that were not uploaded, and job 2
-/// has no working directory.
-fn finished_attempts(root: &TempDir) -> DataDir {
-    let dir = DataDir::create(root.path()).unwrap();
-    for job in 1..=5 {
-        let attempt_dir = dir.attempt(attempt(job));
-        attempt_dir.create(launch(job), BOOT).unwrap();
-        fs::write(attempt_dir.output(), vec![1; 100 << 10]).unwrap();
-        if job == 1 {
-            File::create(attempt_dir.path().join(KEEP)).unwrap();
-        }
-        if job != 2 {
-            fs::create_dir(attempt_dir.files()).unwrap();
-        }
-        let at = std::time::SystemTime::now() - std::time::Duration::from_secs(100 - job);
-        File::open(attempt_dir.path()).unwrap().set_modified(at).unwrap();
-        dir.settle(attempt(job)).unwrap();
-    }
-    dir
-}
-
-fn remaining(dir: &DataDir) -> Vec<u64> {
-    (1..=5).filter(|job| dir.find(attempt(*job)).is_some()).collect()
-}
-
-#[test]
-fn space_is_freed_oldest_first_and_from_unsaved_results_last() {
-    let root = TempDir::new().unwrap();
-    let dir = finished_attempts(&root);
-    let free = |kib: u64| (free_space(&dir, kib << 10, 0), remaining(&dir));
-    assert_eq!(free(5000), (false, vec![1, 2, 3, 4, 5]), "deleting everything would not suffice");
-    assert_eq!(free(150), (true, vec![1, 2, 5]));
-    assert_eq!(free(1), (true, vec![1, 2]));
-    assert_eq!(free(1), (true, vec![1]));
-    assert_eq!(free(1), (true, vec![]));
-    assert_eq!(free(1), (false, vec![]));
-}
-
-#[test]
-fn only_a_lack_of_space_deletes_directories() {
-    let root = TempDir::new().unwrap();
-    let dir = finished_attempts(&root);
-    let fail = |kind: std::io::ErrorKind| {
-        assert_eq!(retry_with_space(&dir, || Err::<(), _>(kind.into())).unwrap_err().kind(), kind);
-        remaining(&dir).len()
-    };
-    assert_eq!(fail(std::io::ErrorKind::ReadOnlyFilesystem), 5);
-    assert_eq!(fail(std::io::ErrorKind::StorageFull), 0);
-}
-
 #[test]
 fn only_the_directories_of_deleted_jobs_are_deleted() {
     let root = TempDir::new().unwrap();
-    let dir = finished_attempts(&root);
+    let dir = DataDir::create(root.path()).unwrap();
+    for job in 1..=5 {
+        dir.attempt(attempt(job)).create(launch(job), BOOT).unwrap();
+        File::create(dir.attempt(attempt(job)).path().join(KEEP)).unwrap();
+        dir.settle(attempt(job)).unwrap();
+    }
     delete_jobs(&dir, &"1,4-9".parse().unwrap()).unwrap();
-    assert_eq!(remaining(&dir), [2, 3]);
+    assert_eq!(Vec::from_iter((1..=5).filter(|job| dir.find(attempt(*job)).is_some())), [2, 3]);
 }
 
 #[test]

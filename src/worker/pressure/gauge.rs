@@ -5,16 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::system::space::Amount;
-use drigs_core::model::{AttemptId, Bytes, Collect as _, counted};
+use drigs_core::model::{AttemptId, Collect as _};
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Resource {
-    Bytes,
-    Inodes,
-}
-
-/// The free amount of one [`Resource`] at the start of the current *period*, and now.
+/// The free amount of one [resource](crate::system::space::Resource) at the start of the current *period*, and now.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Gauge {
     pub minimum: u64,
@@ -32,24 +25,6 @@ pub struct Written {
 
 /// An attempt that took less than 1/N of the minimum is not stopped.
 const NEGLIGIBLE_DIVISOR: u64 = 16;
-
-impl Resource {
-    pub fn of(self, amount: Amount) -> u64 {
-        match self {
-            Resource::Bytes => amount.bytes,
-            Resource::Inodes => amount.inodes,
-        }
-    }
-
-    /// Rounds bytes down to MiB.
-    pub fn show(self, amount: u64) -> String {
-        match self {
-            Resource::Bytes if amount >= 1 << 20 => Bytes::from_mib(amount >> 20).to_string(),
-            Resource::Bytes => Bytes(amount).to_string(),
-            Resource::Inodes => counted(amount, "inode"),
-        }
-    }
-}
 
 impl Gauge {
     pub fn is_low(self) -> bool {

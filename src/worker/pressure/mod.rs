@@ -20,7 +20,7 @@ use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::Futures
 use tokio::sync::{oneshot, watch};
 
 use self::monitor::{Monitor, Request, Status};
-use crate::{attempt_dir::DataDir, config::Config, staging::Cache, system::space::Space};
+use crate::{attempt_dir::DataDir, config::Config, system::space::Space};
 use drigs_core::model::{AttemptId, EndReason, Ending, Problem};
 
 /// The agent's handle to the [`Monitor`]. Dropping it ends the thread.
@@ -46,12 +46,12 @@ pub enum Event {
 const JUDGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl Pressure {
-    pub fn start(config: Arc<Config>, dir: DataDir, chunks: Arc<Cache>) -> io::Result<Pressure> {
+    pub fn start(config: Arc<Config>, dir: DataDir) -> io::Result<Pressure> {
         let watched = places::watched(&dir, &config.run_as);
         let ((requests, inbox), (publish, status)) =
             (mpsc::channel(), watch::channel(Status::default()));
         let (stop, stops) = tokio::sync::mpsc::channel(1);
-        let evictor = evictor::Evictor::start(config.clone(), dir.clone(), chunks)?;
+        let evictor = evictor::Evictor::start(dir.clone())?;
         let monitor = Monitor::new(config, dir, evictor, &watched, publish, stop);
         std::thread::Builder::new()
             .name(String::from("disk-pressure"))

@@ -17,13 +17,16 @@ use tracing::{info, warn};
 
 use super::{
     evictor::{Evictor, MIN_PAUSE, after_pause},
-    gauge::{Gauge, Resource},
+    gauge::Gauge,
     survey::{Survey, Writer, account_name, uid_of},
 };
 use crate::{
     attempt_dir::DataDir,
     config::Config,
-    system::{clock::CLOCK_TICK, space::Space},
+    system::{
+        clock::CLOCK_TICK,
+        space::{Resource, Space},
+    },
 };
 use drigs_core::model::{AttemptId, Collect as _, JobSpec, Problem, ProblemKind};
 
@@ -144,9 +147,8 @@ impl Monitor {
         let has_victim = victims.iter().any(Option::is_some);
         let Ok(space) = Space::of(self.dir.root()) else { return };
         if !space.shortfall().is_zero() {
-            let low = self.watches.first().filter(|it| it.gauge.is_low());
-            let low_for = low.map(|it| unix_time().abs_diff(it.since)).unwrap_or_default();
-            self.evictor.request(low_for, has_victim);
+            let is_settled = self.watches.iter().all(Watch::is_settled);
+            self.evictor.request(is_settled && !has_victim, has_victim);
         }
         for (watch, victim) in self.watches.iter_mut().zip(victims) {
             let Some(victim) = victim else { continue };

@@ -12,7 +12,7 @@ use nix::unistd::User;
 use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxFlags, StatxTimestamp, makedev, statx};
 
 use super::{
-    gauge::{Resource, Written},
+    gauge::Written,
     places::{self, Mounts},
 };
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
     metrics::container_root,
     system::{
         process::{Process, read_kernel_file, subtree},
-        space::Amount,
+        space::{Amount, Resource},
         tree::{self, Next},
     },
 };

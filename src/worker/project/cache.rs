@@ -1,7 +1,7 @@
 //! The directories that a worker keeps between jobs: each user's cache, datasets and images.
 //!
 //! Beside each directory `NAME` is `NAME.lock`, on which every attempt that uses the directory holds a shared lock. Its modification
-//! time is that of the last use. `NAME.size` has the last measured size, and `NAME.owner` the name of its user.
+//! time is when a job last began to use it, or was waiting to. `NAME.size` has the last measured size, and `NAME.owner` the name of its user.
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions, TryLockError},
@@ -15,8 +15,8 @@ use tracing::{info, warn};
 
 use super::Entry;
 use crate::attempt_dir::{DataDir, allow_traversal, remove_tree};
-use crate::system::{space::Space, tree};
-use drigs_core::model::{Bytes, Sort as _, UserName};
+use crate::system::tree;
+use drigs_core::model::{Bytes, UserName};
 
 const USERS: &str = "caches";
 const DATASETS: &str = "datasets";
@@ -31,8 +31,15 @@ pub(super) const DATA: &str = "data";
 const DELETED: &str = "deleted";
 /// The start of the name of a directory that is being deleted.
 const TRASH: &str = ".trash-";
-/// An entry is kept for this long after its use began, which covers the time between an attempt's download and its start.
-const MIN_AGE: Duration = Duration::from_secs(60);
+/// An entry counts as wanted for this long after its use began or it was [marked](Entry::mark_wanted).
+pub const WANTED_FOR: Duration = Duration::from_secs(90);
+
+#[derive(Clone, Copy, Debug)]
+pub enum Kind {
+    Users,
+    Datasets,
+    Images,
+}
 
 /// The sizes beyond which entries that are not in use are evicted.
 #[derive(Clone, Copy, Debug)]
@@ -104,7 +111,7 @@ impl Entry {
         }
     }
 
-    fn has_owner(&self, user: &str) -> bool {
+    pub fn has_owner(&self, user: &str) -> bool {
         fs::read(self.sibling(OWNER)).is_ok_and(|it| it == user.as_bytes())
     }
 
@@ -119,21 +126,43 @@ impl Entry {
         File::create(self.0.join(COMPLETE)).map(drop)
     }
 
+    /// Records that a waiting job needs the entry.
+    pub fn mark_wanted(&self) {
+        let _ = File::open(self.sibling(LOCK)).and_then(|it| it.set_modified(SystemTime::now()));
+    }
+
     fn used_at(&self) -> SystemTime {
         modified(&self.sibling(LOCK)).unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
     /// Returns the exclusive lock of an entry that is not in use.
     fn lock_if_idle(&self) -> Option<File> {
-        let file = open(&self.sibling(LOCK)).ok()?;
-        file.try_lock().ok()?;
-        // A time in the future means that the clock was set back.
-        let is_old = self.used_at().elapsed().map_or(true, |age| age >= MIN_AGE);
-        (is_old || self.0.join(DELETED).exists()).then_some(file)
+        open(&self.sibling(LOCK)).ok().filter(|it| it.try_lock().is_ok())
     }
 
-    /// Returns the disk usage. It is measured again only if the last measurement is older than `changed_at`.
-    fn size(&self, changed_at: SystemTime) -> u64 {
+    /// Returns the time since the entry was last used or wanted, or `None` while it is in use.
+    pub fn idle_for(&self) -> Option<Duration> {
+        self.lock_if_idle()?.unlock().ok()?;
+        // A time in the future means that the clock was set back.
+        Some(self.used_at().elapsed().unwrap_or(WANTED_FOR))
+    }
+
+    /// Whether no new job can use the entry: its fill has not finished, its owner was removed, or a newer image has replaced it.
+    pub fn is_obsolete(&self) -> bool {
+        let parent = self.0.with_file_name("");
+        let is_old = |(key, version)| newest_in(&parent, key).is_some_and(|it| it != version);
+        !parent.ends_with(USERS)
+            && (self.completed_at().is_none()
+                || self.0.join(DELETED).exists()
+                || self.image().filter(|_| parent.ends_with(IMAGES)).is_some_and(is_old))
+    }
+
+    /// Returns the disk usage in bytes. It is measured again only if the entry may have changed.
+    pub fn size(&self) -> u64 {
+        // A user can create any file in their own cache.
+        let completed_at =
+            self.completed_at().filter(|_| !self.0.with_file_name("").ends_with(USERS));
+        let changed_at = completed_at.unwrap_or_else(|| self.used_at());
         let record = self.sibling(SIZE);
         let is_current = modified(&record).is_some_and(|at| at >= changed_at);
         let known = fs::read_to_string(&record).ok().and_then(|text| text.parse().ok());
@@ -145,7 +174,7 @@ impl Entry {
     }
 
     /// Deletes the entry, unless it is in use. Returns whether it did.
-    fn evict(&self) -> bool {
+    pub fn evict(&self) -> bool {
         let Some(lock) = self.lock_if_idle() else { return false };
         let trash = self.0.with_file_name(format!("{TRASH}{:x}", rand::random::<u64>()));
         let moved = fs::rename(&self.0, &trash);
@@ -172,29 +201,10 @@ pub fn lock(path: &Path, on_wait: impl FnOnce()) -> io::Result<File> {
     Ok(file)
 }
 
-/// Evicts the entries that exceed `limits`, and more while disk space is low, least recently used first. Blocks.
-pub fn trim(data: &DataDir, limits: Limits) {
-    let mut users = list(&data.root().join(USERS));
-    users.retain(|it| {
-        let is_large = || it.size(it.used_at()) > limits.each_user.0;
-        !(it.lock_if_idle().is_some() && is_large() && it.evict())
-    });
-    users.extend(trim_to(list(&data.root().join(DATASETS)), limits.all_datasets));
-    let mut images = list(&data.root().join(IMAGES));
-    images.retain(|it| {
-        let is_old = |(key, version)| newest_image(data, key).is_some_and(|it| it != version);
-        !(it.image().is_some_and(is_old) && it.evict())
-    });
-    users.extend(trim_to(images, limits.all_images));
-    users.order_by_key(Entry::used_at);
-    let is_low = |_: &&Entry| Space::of(data.root()).is_ok_and(|it| !it.shortfall().is_zero());
-    users.iter().take_while(is_low).for_each(|entry| _ = entry.evict());
-}
-
 /// Deletes the cache, datasets and images of `user`. A dataset that another user's job is reading goes after that job. Entries of
 /// earlier versions name no owner, so `uid` of the user's private account identifies them. Blocks.
 pub fn remove_user(data: &DataDir, user: &UserName, uid: Option<u32>) -> io::Result<()> {
-    for entry in [DATASETS, IMAGES].into_iter().flat_map(|it| list(&data.root().join(it))) {
+    for entry in [Kind::Datasets, Kind::Images].into_iter().flat_map(|it| list(data, it)) {
         let has_uid = entry.0.join(DATA).symlink_metadata().is_ok_and(|it| Some(it.uid()) == uid);
         if has_uid || entry.has_owner(user.as_str()) {
             File::create(entry.0.join(DELETED))?;
@@ -207,7 +217,11 @@ pub fn remove_user(data: &DataDir, user: &UserName, uid: Option<u32>) -> io::Res
 
 /// Returns the version of the image `key` that was completed last.
 pub fn newest_image(data: &DataDir, key: &str) -> Option<String> {
-    let found = fs::read_dir(data.root().join(IMAGES)).into_iter().flatten().flatten();
+    newest_in(&data.root().join(IMAGES), key)
+}
+
+fn newest_in(images: &Path, key: &str) -> Option<String> {
+    let found = fs::read_dir(images).into_iter().flatten().flatten();
     let versions = found.map(|it| Entry(it.path())).filter_map(|entry| {
         let (_, version) = entry.image().filter(|(own, _)| *own == key)?;
         Some((entry.completed_at()?, version.to_owned()))
@@ -215,28 +229,10 @@ pub fn newest_image(data: &DataDir, key: &str) -> Option<String> {
     versions.max().map(|(_, version)| version)
 }
 
-/// Evicts the incomplete `entries`, and the first ones while all exceed `limit`. Returns the remaining complete ones.
-fn trim_to(entries: Vec<Entry>, limit: Bytes) -> Vec<Entry> {
-    let mut complete = Vec::new();
-    for entry in entries {
-        match entry.completed_at().filter(|_| !entry.0.join(DELETED).exists()) {
-            Some(at) => complete.push((entry.size(at), entry)),
-            None => _ = entry.evict(),
-        }
-    }
-    let mut total: u64 = complete.iter().map(|(size, _)| size).sum();
-    for (size, entry) in &complete {
-        if total > limit.0 && entry.evict() {
-            total -= size;
-        }
-    }
-    complete.into_iter().map(|(_, entry)| entry).filter(|it| it.0.exists()).collect()
-}
-
-/// Returns the entries in `parent`, least recently used first, and finishes interrupted evictions.
-fn list(parent: &Path) -> Vec<Entry> {
-    let mut entries = Vec::new();
-    for found in fs::read_dir(parent).into_iter().flatten().flatten() {
+/// Returns the entries of one kind, and finishes interrupted evictions. Blocks.
+pub fn list(data: &DataDir, kind: Kind) -> Vec<Entry> {
+    let (mut entries, parent) = (Vec::new(), [USERS, DATASETS, IMAGES][kind as usize]);
+    for found in fs::read_dir(data.root().join(parent)).into_iter().flatten().flatten() {
         if found.file_name().as_encoded_bytes().starts_with(TRASH.as_bytes()) {
             // The next pass tries again.
             let _ = remove_tree(&found.path());
@@ -244,7 +240,6 @@ fn list(parent: &Path) -> Vec<Entry> {
             entries.push(Entry(found.path()));
         }
     }
-    entries.order_by_key(Entry::used_at);
     entries
 }
 
@@ -254,40 +249,4 @@ pub fn open(path: &Path) -> io::Result<File> {
 
 fn modified(path: &Path) -> Option<SystemTime> {
     fs::metadata(path).and_then(|it| it.modified()).ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const MIB: usize = 1 << 20;
-
-    /// Creates an entry of one MiB that was last used `hours` ago.
-    fn fill(entry: Entry, hours: u64, is_complete: bool) -> (Entry, File) {
-        let lock = entry.hold().unwrap();
-        fs::create_dir(entry.path()).unwrap();
-        fs::write(entry.path().join("data"), vec![1; MIB]).unwrap();
-        if is_complete {
-            entry.mark_complete().unwrap();
-        }
-        lock.set_modified(SystemTime::now() - Duration::from_secs(hours * 3600)).unwrap();
-        (entry, lock)
-    }
-
-    #[test]
-    fn the_oldest_idle_entries_beyond_the_limits_are_evicted() {
-        let root = tempfile::tempdir().unwrap();
-        let data = DataDir::at(root.path());
-        let dataset = |name, hours, done| fill(Entry::of_dataset(&data, name), hours, done);
-        let user = |name: &str, hours| fill(Entry::of_user(&data, &name.into()), hours, false);
-        let held = [dataset("in-use", 9, true), dataset("filling", 9, false), user("busy", 9)];
-        let (old, new) = (dataset("old", 5, true).0, dataset("new", 1, true).0);
-        let (partial, idle) = (dataset("partial", 1, false).0, user("idle", 1).0);
-        let starting = user("starting", 0).0;
-        let all_datasets = Bytes(5 * MIB as u64 / 2);
-        trim(&data, Limits { each_user: Bytes(1000), all_datasets, all_images: Bytes(0) });
-        let exists = |entry: &Entry| entry.path().exists();
-        assert!(held.iter().map(|it| &it.0).chain([&new, &starting]).all(exists));
-        assert_eq!([&old, &partial, &idle].map(exists), [false; 3]);
-    }
 }

@@ -46,6 +46,13 @@ pub fn path(data: &DataDir, dataset: &Dataset) -> PathBuf {
     }
 }
 
+/// Returns the directory names of the complete datasets. Blocks.
+pub fn complete(data: &DataDir) -> Vec<String> {
+    let entries = fs::read_dir(Entry::of_dataset(data, "").path()).into_iter().flatten().flatten();
+    let names = entries.filter_map(|it| it.file_name().into_string().ok());
+    names.filter(|it| Entry::of_dataset(data, it).completed_at().is_some()).collect()
+}
+
 pub fn contents(entry: &Entry) -> PathBuf {
     entry.path().join(cache::DATA)
 }

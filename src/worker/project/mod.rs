@@ -24,7 +24,7 @@ use std::{
 
 pub use self::{
     command::SetupError,
-    plan::plan,
+    plan::{caches, plan},
     settings::{
         CHANGES_DIR, CudaTarget, ENV_DIR, Entry, JobDirs, MAX_SETUP_TIME, SETUP_DONE, Setup,
     },

@@ -2,7 +2,12 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use super::{ENV_DIR, Entry, JobDirs, Setup, datasets, programs, results, settings::LocalDataset};
+use super::{
+    ENV_DIR, Entry, JobDirs, Setup,
+    cache::{self, Kind},
+    datasets, programs, results,
+    settings::LocalDataset,
+};
 use crate::{attempt_dir::DataDir, driver::Work, system::account::Account};
 use drigs_core::model::{Assignment, Collect as _, UserName};
 
@@ -54,6 +59,21 @@ pub fn plan(
     });
     let volumes = spec.container.iter().flat_map(|it| it.volumes.keys().cloned()).collect();
     (JobDirs { account: work.account.clone(), results_file, cache, volumes }, setup.map(Box::new))
+}
+
+/// Returns the cache entries that an attempt may use. For a container, those include all of its user's images. Blocks.
+pub fn caches(data: &DataDir, Assignment { spec, user, .. }: &Assignment) -> Vec<Entry> {
+    let used = spec.project().datasets.iter().flat_map(|it| &it.resolved);
+    let mut entries = Vec::from_iter(used.filter_map(|it| datasets::entry(data, it)));
+    let in_container = spec.uses_container();
+    if let Some(user) =
+        user.as_ref().filter(|_| in_container || spec.project().environment.is_some())
+    {
+        let images = in_container.then(|| cache::list(data, Kind::Images)).into_iter().flatten();
+        entries.extend(images.filter(|it| it.has_owner(user.as_str())));
+        entries.push(Entry::of_user(data, user));
+    }
+    entries
 }
 
 fn text(path: &Path) -> String {

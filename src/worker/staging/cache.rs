@@ -3,7 +3,7 @@
 //! After a cache error, the chunk is simply downloaded. The same directories hold whole [large files](super::large_files).
 
 use std::{
-    fs::{self, DirBuilder, File},
+    fs::{DirBuilder, File},
     io::{self, Read as _, Write as _},
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
@@ -17,7 +17,8 @@ use rustix::fs::{ioctl_ficlone, statvfs};
 use tempfile::{NamedTempFile, TempPath, tempfile_in};
 
 use crate::{
-    attempt_dir::create_private,
+    attempt_dir::{DataDir, create_private},
+    room,
     system::{clock::boot_id, space::Space},
 };
 use drigs_client::api::{
@@ -35,9 +36,10 @@ const MIN_SPARE_FOR_UPLOADS: u64 = 1 << 30;
 const BLOCK_SIZE: u64 = 4096;
 
 pub struct Cache {
+    dir: DataDir,
     root: PathBuf,
     limit: u64,
-    /// Disk usage in bytes; `None` until it has been measured.
+    /// An upper bound of the disk usage in bytes; `None` until it has been measured.
     used: Mutex<Option<u64>>,
     pub(super) has_reflinks: OnceLock<bool>,
 }
@@ -50,8 +52,14 @@ struct CachedStore {
 
 impl Cache {
     pub fn new(data_dir: &Path, limit: u64) -> Arc<Cache> {
-        let (root, used) = (data_dir.join("cache"), Mutex::new(None));
-        Arc::new(Cache { root, limit, used, has_reflinks: OnceLock::new() })
+        let (root, used) = (data_dir.join(room::CHUNKS), Mutex::new(None));
+        Arc::new(Cache {
+            dir: DataDir::at(data_dir),
+            root,
+            limit,
+            used,
+            has_reflinks: OnceLock::new(),
+        })
     }
 
     /// Returns a chunk store that reads from the given user's disk cache first, and from `source` if a chunk is not cached.
@@ -61,7 +69,7 @@ impl Cache {
 
     /// Adds chunks that this worker has uploaded. Blocks.
     pub fn add(&self, owner: &str, chunks: &[Bytes]) {
-        if Space::spare_bytes(&self.root.with_file_name("")) < MIN_SPARE_FOR_UPLOADS {
+        if Space::spare_bytes(self.dir.root()) < MIN_SPARE_FOR_UPLOADS {
             return;
         }
         let dir = self.dir_of(owner);
@@ -70,7 +78,7 @@ impl Cache {
 
     /// Returns a lower bound for the bytes that the cache can hold. Blocks.
     pub fn capacity(&self) -> u64 {
-        self.limit.min(Space::spare_bytes(&self.root.with_file_name("")) / DISK_DIVISOR)
+        self.limit.min(Space::spare_bytes(self.dir.root()) / DISK_DIVISOR)
     }
 
     /// Whether the cache's file system has reflinks. Blocks.
@@ -128,12 +136,6 @@ impl Cache {
         crate::system::tree::remove(&self.dir_of(owner))
     }
 
-    /// Empties the cache. Blocks.
-    pub fn clear(&self) {
-        let mut used = self.used.lock();
-        *used = Some(self.evict(0));
-    }
-
     fn insert(&self, dir: &Path, hash: BlobHash, chunk: &[u8]) -> io::Result<()> {
         create_dir(dir)?;
         if self.reserve((chunk.len() as u64).next_multiple_of(BLOCK_SIZE))? {
@@ -147,41 +149,18 @@ impl Cache {
     fn reserve(&self, size: u64) -> io::Result<bool> {
         let mut used = self.used.lock();
         let disk = statvfs(&self.root)?;
-        let used = used.get_or_insert_with(|| self.evict(u64::MAX));
+        let used = used.get_or_insert_with(|| room::trim_chunks(&self.dir, u64::MAX));
         let limit = self.limit.min((disk.f_bavail * disk.f_frsize + *used) / DISK_DIVISOR);
         if size > limit / 4 * 3 {
             return Ok(false);
         }
         if *used + size > limit {
             // Each eviction lists the whole cache, so free more than is needed.
-            *used = self.evict((limit / 4 * 3).saturating_sub(size));
+            *used = room::trim_chunks(&self.dir, (limit / 4 * 3).saturating_sub(size));
         }
         let fits = *used + size <= limit;
         *used += if fits { size } else { 0 };
         Ok(fits)
-    }
-
-    /// Removes the least recently used chunks until at most `target` bytes remain. Returns the remaining size.
-    fn evict(&self, target: u64) -> u64 {
-        let list = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten();
-        let files = list(self.root.clone()).flat_map(|owner| list(owner.path()));
-        let describe = |file: fs::DirEntry| {
-            let metadata = file.metadata().ok()?;
-            Some((
-                metadata.modified().ok()?,
-                metadata.len().next_multiple_of(BLOCK_SIZE),
-                file.path(),
-            ))
-        };
-        let mut chunks: Vec<_> = files.filter_map(describe).collect();
-        chunks.sort_unstable();
-        let mut used = chunks.iter().map(|(_, size, _)| size).sum();
-        for (_, size, path) in chunks {
-            if used > target && fs::remove_file(path).is_ok() {
-                used -= size;
-            }
-        }
-        used
     }
 }
 
@@ -222,6 +201,8 @@ fn read_verified(path: &Path, hash: BlobHash) -> Option<Bytes> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use drigs_client::api::blob::MemoryStore;
 
@@ -235,7 +216,7 @@ mod tests {
         let online = cache.wrap("ann", source);
         for chunk in &chunks {
             assert_eq!(online.get(BlobHash::of(chunk)).await.unwrap(), chunk);
-            assert!(cache.evict(u64::MAX) <= 8 * BLOCK_SIZE);
+            assert!(room::trim_chunks(&cache.dir, u64::MAX) <= 8 * BLOCK_SIZE);
         }
         let last = BlobHash::of(&chunks[29]);
         let offline = |owner| cache.wrap(owner, Arc::new(MemoryStore::default())).get(last);

@@ -23,15 +23,15 @@ use super::{
     fills::Fills,
     large_files,
     merge::{Merge, MergeRules},
-    plan::{CHECKPOINTS, Directories, PLAN_FILE, Plan, moves_data, needs_secrets},
+    plan::{Directories, PLAN_FILE, Plan, moves_data, needs_secrets},
     read_ahead,
     space::Shortfall,
     user::{self, io_error},
 };
 use crate::{
-    attempt_dir::{self, AttemptDir, DataDir, create_private},
+    attempt_dir::{self, AttemptDir, CHECKPOINTS, DataDir, create_private},
     driver::{secrets::SecretEnv, steps},
-    project,
+    project, room,
     system::account::Account,
 };
 use drigs_client::api::{ErrorKind, blob::ChunkStore};
@@ -49,8 +49,6 @@ use drigs_core::model::{
 const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum unpacked size of a job's `--files`, when they are embedded in the job spec as a compressed archive.
 const MAX_INLINE_SIZE: Bytes = Bytes::from_gib(16);
-/// Space to free beyond what a download is known to lack. It quadruples with each further try.
-const FIRST_MARGIN: Bytes = Bytes::from_mib(1);
 
 /// The result of downloading everything that an attempt needs before it can start.
 pub struct Staged {
@@ -64,7 +62,8 @@ pub struct Staged {
     pub checkpoint_notices: Vec<String>,
     pub draft: Arc<Draft>,
     _task_dir: Option<TaskDir>,
-    _dataset_locks: Vec<File>,
+    /// Keeps the datasets from being evicted before the shim holds them.
+    pub dataset_locks: Vec<File>,
 }
 
 /// A temporary directory for downloads, which becomes the attempt's directory when the job starts. Dropping it removes the
@@ -105,20 +104,15 @@ impl Download {
                 .await
                 .map_err(|it| Failure::Job(format!("{it:#}")));
         }
-        let (mut result, _) = self.stage_and_measure(owner).await;
-        if !lacks_space(&result) {
-            return result.map_err(|error| classify(&error));
-        }
-        // Give up the cache first, and then the directories of finished attempts.
-        let cache = self.cache.clone();
-        let _ = spawn_blocking(move || cache.clear()).await;
-        let mut margin = FIRST_MARGIN.0;
+        let (mut cache_owner, mut margin) = (owner, room::MARGIN);
         loop {
-            let needed;
-            (result, needed) = self.stage_and_measure(None).await;
+            let (result, missing) = self.stage_and_measure(cache_owner).await;
+            let Some(missing) = missing else { return result.map_err(|error| classify(&error)) };
             let dir = self.dir.clone();
-            let free = move || needed.is_some_and(|it| attempt_dir::free_space(&dir, it.0, margin));
-            if !spawn_blocking(free).await.unwrap_or(false) {
+            let has_freed =
+                spawn_blocking(move || room::for_attempt(&dir, missing.0, margin)).await;
+            // Further tries bypass the cache, whose copy of the download may be what did not fit.
+            if cache_owner.take().is_none() && !has_freed.unwrap_or(false) {
                 return result.map_err(|error| classify(&error));
             }
             margin = margin.saturating_mul(4);
@@ -272,7 +266,7 @@ impl Download {
             checkpoint_notices,
             draft,
             _task_dir: task_dir,
-            _dataset_locks: dataset_locks,
+            dataset_locks,
         })
     }
 

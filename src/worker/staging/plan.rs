@@ -10,12 +10,14 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::glob;
-use crate::{attempt_dir::AttemptDir, driver::checkpoints::Checkpoints, system::account::Account};
+use crate::{
+    attempt_dir::{AttemptDir, CHECKPOINTS},
+    driver::checkpoints::Checkpoints,
+    system::account::Account,
+};
 use drigs_core::model::{Assignment, JobSpec, submit_context::SUBMIT_DIR};
 
 pub const PLAN_FILE: &str = "staging.json";
-/// Name of the subdirectory of an attempt's directory that holds its checkpoints if they have no other location on the host.
-pub const CHECKPOINTS: &str = "checkpoints";
 /// The path under which a container sees checkpoints that are in the attempt's directory.
 const CONTAINER_ROOT: &str = "/drigs-job";
 

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
+    fs::{self, File},
     sync::{
         Arc, Weak,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -25,7 +25,7 @@ use super::{
     fills::Fills,
     log,
     plan::Plan,
-    room::RoomWaits,
+    store_waits::RoomWaits,
     upload::{UPLOADED, Upload},
 };
 use crate::{
@@ -59,8 +59,8 @@ pub struct Transfers {
     budget: Arc<log::Budget>,
     checkpoint_budget: u64,
     connection: watch::Sender<Option<Arc<Connection>>>,
-    tasks: JoinSet<Option<(AttemptId, Event)>>,
-    active: BTreeMap<AttemptId, (AbortHandle, Phase, Arc<AtomicU64>)>,
+    tasks: JoinSet<Option<Finished>>,
+    active: BTreeMap<AttemptId, Transfer>,
     /// See [`Client::reads`].
     reads: watch::Sender<()>,
     /// Each attempt sends at most once.
@@ -70,8 +70,12 @@ pub struct Transfers {
     turns: BTreeMap<JobId, Weak<Mutex<()>>>,
 }
 
+/// What a background task returns. A download also returns its data.
+type Finished = (AttemptId, Event, Option<Box<Staged>>);
+
 pub enum Event {
-    Downloaded(Box<Staged>),
+    /// The result is ready for [`Transfers::take_download`].
+    Downloaded,
     DownloadFailed(Failure),
     /// The attempt has exited, and other jobs can no longer affect what it uploads.
     Captured,
@@ -79,17 +83,31 @@ pub enum Event {
     Uploaded(Ending),
 }
 
-enum Phase {
-    Downloading,
-    Running {
-        exit: oneshot::Sender<(Ending, bool)>,
-        has_results: bool,
-        retry_for: watch::Sender<Duration>,
-    },
-    Uploading {
-        outcome: Ending,
-        retry_for: watch::Sender<Duration>,
-    },
+/// The handles of an attempt's background task.
+struct Transfer {
+    task: AbortHandle,
+    transferred: Arc<AtomicU64>,
+    retry_for: watch::Sender<Duration>,
+    staged: Option<Box<Staged>>,
+    /// Tells an upload that its job has exited.
+    exit: Option<oneshot::Sender<(Ending, bool)>>,
+    has_results: bool,
+    _dataset_locks: Vec<File>,
+}
+
+impl Transfer {
+    fn new(task: AbortHandle, client: &Client, retry_for: watch::Sender<Duration>) -> Transfer {
+        let transferred = client.transferred.clone();
+        Transfer {
+            task,
+            transferred,
+            retry_for,
+            staged: None,
+            exit: None,
+            has_results: false,
+            _dataset_locks: Vec::new(),
+        }
+    }
 }
 
 impl Transfers {
@@ -135,78 +153,120 @@ impl Transfers {
         let turn = self.turns.get(&attempt.task.job).and_then(Weak::upgrade).unwrap_or_default();
         self.turns.insert(attempt.task.job, Arc::downgrade(&turn));
         let (dir, cache, fills) = (self.dir.clone(), self.cache.clone(), self.fills.clone());
-        let client = self.client(attempt, watch::channel(DOWNLOAD_RETRY).1);
-        let (checkpoint_budget, transferred) = (self.checkpoint_budget, client.transferred.clone());
-        let download =
-            Download { assignment, account, dir, client, cache, fills, checkpoint_budget };
+        let (retry_for, checkpoint_budget) =
+            (watch::Sender::new(DOWNLOAD_RETRY), self.checkpoint_budget);
+        let client = self.client(attempt, retry_for.subscribe());
+        let download = Download {
+            assignment,
+            account,
+            dir,
+            client: client.clone(),
+            cache,
+            fills,
+            checkpoint_budget,
+        };
         let download = Box::pin(download.run());
         let task = self.tasks.spawn(async move {
             if attempt.is_preparation() {
                 tokio::time::sleep(PREPARATION_DELAY).await;
             }
             let _turn = if uses_cache { Some(turn.lock().await) } else { None };
-            let staged = download.await.map(Box::new);
-            Some((attempt, staged.map_or_else(Event::DownloadFailed, Event::Downloaded)))
+            Some(match download.await {
+                Ok(staged) => (attempt, Event::Downloaded, Some(Box::new(staged))),
+                Err(failure) => (attempt, Event::DownloadFailed(failure), None),
+            })
         });
-        self.active.insert(attempt, (task, Phase::Downloading, transferred));
+        self.active.insert(attempt, Transfer::new(task, &client, retry_for));
+    }
+
+    /// Returns the finished download of an attempt, if it needed one.
+    pub fn take_download(&mut self, attempt: AttemptId) -> Option<Box<Staged>> {
+        self.active.remove(&attempt)?.staged
     }
 
     /// Begins the uploads of an attempt that is starting. `has_results` says that it has artifacts or checkpoints.
-    pub fn watch(&mut self, attempt: AttemptId, has_results: bool) {
+    pub fn watch(&mut self, attempt: AttemptId, has_results: bool, dataset_locks: Vec<File>) {
         if attempt.is_preparation() {
             return;
         }
         let retry_for = watch::Sender::new(UPLOAD_RETRY);
+        let client = self.client(attempt, retry_for.subscribe());
         let upload = Upload {
             data_dir: self.dir.clone(),
-            worker: self.worker.clone(),
-            client: self.client(attempt, retry_for.subscribe()),
+            client: client.clone(),
             budget: self.budget.clone(),
             room: self.room.clone(),
             cache: self.cache.clone(),
             captured: self.captured.0.clone(),
             has_results,
         };
-        let ((exit, exited), transferred) = (oneshot::channel(), upload.client.transferred.clone());
+        let (exit, exited) = oneshot::channel();
         let task = self.tasks.spawn(async move {
             let mut outcome = upload.run(exited).await?;
             outcome.metrics.get_or_insert_default().upload = wall_clock().since(outcome.at);
-            Some((attempt, Event::Uploaded(outcome)))
+            Some((attempt, Event::Uploaded(outcome), None))
         });
-        self.active
-            .insert(attempt, (task, Phase::Running { exit, has_results, retry_for }, transferred));
+        let transfer = Transfer::new(task, &client, retry_for);
+        let transfer =
+            Transfer { exit: Some(exit), has_results, _dataset_locks: dataset_locks, ..transfer };
+        self.active.insert(attempt, transfer);
     }
 
     /// Resumes the uploads of an attempt that was started before the worker daemon restarted.
     pub fn adopt(&mut self, attempt: AttemptId) {
         let plan = Plan::read(&self.dir.attempt(attempt));
-        self.watch(attempt, plan.map_or(true, |plan| plan.is_some_and(|it| it.has_results())));
+        self.watch(
+            attempt,
+            plan.map_or(true, |plan| plan.is_some_and(|it| it.has_results())),
+            Vec::new(),
+        );
     }
 
-    /// Returns the outcome to report for an attempt whose uploads cannot continue, as after a reboot. If the job succeeded but its
-    /// artifacts were not uploaded, the attempt counts as lost, because a power cut may have truncated them. Its files are kept.
-    pub fn without_upload(&self, attempt: AttemptId, mut outcome: Ending) -> Ending {
-        if outcome.reason == EndReason::Success
+    /// Cancels an attempt's uploads, or gives up on them, as after a reboot. Keeps its files if its artifacts are not stored. Returns the
+    /// outcome to report: a job that succeeded then counts as lost, because a power cut may have truncated the files.
+    pub fn abandon(&mut self, attempt: AttemptId, mut outcome: Ending) -> Ending {
+        self.cancel(attempt);
+        let has_succeeded = outcome.reason == EndReason::Success;
+        if (has_succeeded || outcome.ran_for.is_some() && outcome.reason != EndReason::StartFailed)
             && let Some(dir) = self.dir.find(attempt)
             && Plan::read(&dir).is_ok_and(|plan| plan.is_some_and(|it| !it.artifacts.is_empty()))
             && !dir.path().join(UPLOADED).exists()
         {
             // Without the marker, the files still remain within the worker's size limits.
             let _ = create_private(&dir.path().join(KEEP));
-            artifacts::record_problem(
-                &mut outcome,
-                EndReason::NodeLost,
-                "the worker rebooted or lost track of the job before the artifacts were uploaded",
-            );
+            if has_succeeded {
+                let problem = "the worker rebooted or lost track of the job before the artifacts were uploaded";
+                artifacts::record_problem(&mut outcome, EndReason::NodeLost, problem);
+            }
         }
         outcome
     }
 
+    /// Adds to a final outcome where the attempt's files are, if its artifacts are incomplete or it was stopped at a limit.
+    fn locate_files(&self, attempt: AttemptId, outcome: &mut Ending) {
+        let (dir, reason) = (self.dir.attempt(attempt), outcome.reason);
+        let is_stopped =
+            matches!(reason, EndReason::Timeout | EndReason::VramLimit | EndReason::DiskFull);
+        if reason == EndReason::Success {
+            return;
+        }
+        let is_kept = dir.path().join(KEEP).exists() || (is_stopped && dir.files().exists());
+        let Some(path) = is_kept.then(|| Plan::read(&dir).ok()??.working_dir).flatten() else {
+            return;
+        };
+        let archived =
+            path.strip_prefix(self.dir.attempts()).map(|it| self.dir.finished().join(it));
+        outcome.append_message(&format!(
+            "the job's files remain on worker {} in {} (copy them with `drigs cp --from worker {}:PATH DEST`)",
+            self.worker,
+            archived.unwrap_or(path).display(),
+            attempt.task
+        ));
+    }
+
     /// Shortens the time for which an attempt's final uploads are retried. Used when the attempt is cancelled or preempted.
     pub fn shorten_retries(&self, attempt: AttemptId) {
-        if let Some((_, Phase::Uploading { retry_for, .. }, _)) = self.active.get(&attempt) {
-            retry_for.send_replace(STOPPING_RETRY);
-        }
+        self.active.get(&attempt).inspect(|it| _ = it.retry_for.send_replace(STOPPING_RETRY));
     }
 
     /// Begins the last uploads of an attempt that has exited; [`Event::Uploaded`] follows. If there is nothing to upload, returns
@@ -214,58 +274,43 @@ impl Transfers {
     pub fn finish(
         &mut self,
         attempt: AttemptId,
-        outcome: Ending,
+        mut outcome: Ending,
         assignment: Option<&Assignment>,
     ) -> Option<Ending> {
-        let Some((task, Phase::Running { exit, has_results, retry_for }, transferred)) =
-            self.active.remove(&attempt)
+        let Some((exit, transfer)) =
+            self.active.get_mut(&attempt).and_then(|it| Some((it.exit.take()?, it)))
         else {
-            return Some(self.without_upload(attempt, outcome));
+            return Some(self.abandon(attempt, outcome));
         };
         let is_short = outcome.ran_for.is_none_or(|it| it.to_duration() < log::MIN_INTERVAL);
         let stores_log = !(is_short && tail_suffices(&outcome, assignment))
             && self.budget.admits_last_batch(is_short);
-        if !has_results && !stores_log {
+        if !transfer.has_results && !stores_log {
+            self.active.remove(&attempt);
+            self.locate_files(attempt, &mut outcome);
             return Some(outcome);
         }
-        transferred.store(0, Relaxed);
-        if !has_results {
+        transfer.transferred.store(0, Relaxed);
+        if !transfer.has_results {
             let _ = self.captured.0.send(attempt);
         }
-        exit.send((outcome.clone(), stores_log)).expect("an upload task runs until its job exits");
-        self.active.insert(attempt, (task, Phase::Uploading { outcome, retry_for }, transferred));
+        exit.send((outcome, stores_log)).expect("an upload task runs until its job exits");
         None
     }
 
-    /// Cancels an attempt's downloads and uploads. If it has exited and was waiting for its uploads, returns the outcome to report.
-    pub fn cancel(&mut self, attempt: AttemptId) -> Option<Ending> {
-        let (task, phase, _) = self.active.remove(&attempt)?;
-        task.abort();
-        match phase {
-            Phase::Uploading { outcome, .. } => Some(self.without_upload(attempt, outcome)),
-            Phase::Downloading | Phase::Running { .. } => None,
-        }
-    }
-
-    pub fn is_downloading(&self, attempt: AttemptId) -> bool {
-        matches!(self.active.get(&attempt), Some((_, Phase::Downloading, _)))
+    /// Cancels an attempt's downloads and uploads.
+    pub fn cancel(&mut self, attempt: AttemptId) {
+        self.active.remove(&attempt).inspect(|it| it.task.abort());
     }
 
     /// Whether a running attempt has artifacts or checkpoints to upload when it exits.
     pub fn has_results(&self, attempt: AttemptId) -> bool {
-        matches!(self.active.get(&attempt), Some((_, Phase::Running { has_results: true, .. }, _)))
+        self.active.get(&attempt).is_some_and(|it| it.has_results)
     }
 
-    /// Describes the downloads and the last uploads that are in progress.
-    pub fn activities(&self) -> impl Iterator<Item = (AttemptId, String)> {
-        self.active.iter().filter_map(|(attempt, (_, phase, transferred))| {
-            let doing = match phase {
-                Phase::Downloading => "downloading its data",
-                Phase::Uploading { .. } => "uploading its results",
-                Phase::Running { .. } => return None,
-            };
-            Some((*attempt, format!("{doing} ({} so far)", Bytes(transferred.load(Relaxed)))))
-        })
+    /// Returns the size of the attempt's download or last upload so far.
+    pub fn transferred(&self, attempt: AttemptId) -> Bytes {
+        Bytes(self.active.get(&attempt).map_or(0, |it| it.transferred.load(Relaxed)))
     }
 
     /// Waits for the next event. Cancel safe.
@@ -277,10 +322,17 @@ impl Transfers {
             };
             match joined {
                 // A task may have completed just before it was cancelled.
-                Ok((id, Some((attempt, event))))
-                    if self.active.get(&attempt).is_some_and(|it| it.0.id() == id) =>
+                Ok((id, Some((attempt, mut event, staged))))
+                    if self.active.get(&attempt).is_some_and(|it| it.task.id() == id) =>
                 {
-                    self.active.remove(&attempt);
+                    if let Some(transfer) =
+                        self.active.remove(&attempt).filter(|_| staged.is_some())
+                    {
+                        self.active.insert(attempt, Transfer { staged, ..transfer });
+                    }
+                    if let Event::Uploaded(outcome) = &mut event {
+                        self.locate_files(attempt, outcome);
+                    }
                     return (attempt, event);
                 }
                 Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),

@@ -12,11 +12,10 @@ use super::{
     client::Client,
     log,
     plan::Plan,
-    room::RoomWaits,
+    store_waits::RoomWaits,
 };
 use crate::attempt_dir::{AttemptDir, DataDir, KEEP, create_private};
 use crate::driver::env::JOB_USER;
-use crate::system::space::Space;
 use drigs_client::api::blob::is_incomplete;
 use drigs_client::{
     blob::{self, Progress, Sink, Walked},
@@ -34,7 +33,6 @@ const ROOM_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
 
 pub struct Upload {
     pub data_dir: DataDir,
-    pub worker: String,
     pub client: Client,
     pub budget: Arc<log::Budget>,
     pub room: Arc<RoomWaits>,
@@ -93,7 +91,6 @@ impl Upload {
                 log.finish().await;
             }
         };
-        let has_failed = outcome.reason != EndReason::Success;
         let has_sync = checkpoints.is_some();
         let results = Box::pin(async {
             let mut is_uploaded = true;
@@ -121,11 +118,6 @@ impl Upload {
             notes
         });
         let ((), notes) = futures::future::join(last_batch, results).await;
-        if has_failed && self.has_results && self.room.is_enabled() && allow_eviction(&dir).await {
-            outcome.append_message(
-                "the worker's disk is nearly full, so it may delete these files at any time",
-            );
-        }
         if has_sync || !notes.is_empty() {
             append_notes(&dir, notes).await;
             if stores_log {
@@ -193,7 +185,11 @@ impl Upload {
             Err(error) => (Some(format!("cannot upload the artifacts: {error}")), Vec::new()),
         };
         match problem {
-            Some(problem) => self.keep_results(dir, plan, outcome, &problem).await,
+            Some(problem) => {
+                warn!(attempt = %self.client.attempt, problem, "a job's artifacts are incomplete");
+                record_problem(outcome, EndReason::Exit, &problem);
+                mark(dir, KEEP).await;
+            }
             None => mark(dir, UPLOADED).await,
         }
         if outcome.reason == EndReason::Success
@@ -202,29 +198,6 @@ impl Upload {
             outcome.append_message(&summary);
         }
         notes
-    }
-
-    /// Exempts an attempt whose artifacts are incomplete from the worker's size limits, and tells the user how to get its files.
-    async fn keep_results(
-        &self,
-        dir: &AttemptDir,
-        plan: Plan,
-        outcome: &mut Ending,
-        problem: &str,
-    ) {
-        let attempt = self.client.attempt;
-        warn!(%attempt, problem, "a job's artifacts are incomplete");
-        record_problem(outcome, EndReason::Exit, problem);
-        let Some(path) = plan.working_dir else { return };
-        mark(dir, KEEP).await;
-        let archived =
-            path.strip_prefix(self.data_dir.attempts()).map(|it| self.data_dir.finished().join(it));
-        outcome.append_message(&format!(
-            "the job's files remain on worker {} in {} (copy them with `drigs cp --from worker {}:PATH DEST`)",
-            self.worker,
-            archived.unwrap_or(path).display(),
-            attempt.task
-        ));
     }
 
     /// Waits for room as long as for a store that fails. The wait has a limit, because the attempt may still have its resources.
@@ -285,14 +258,6 @@ async fn append_notes(dir: &AttemptDir, notes: Vec<String>) {
     if let Ok(Err(error)) = spawn_blocking(append).await {
         warn!(path = %dir.path().display(), %error, "cannot append a notice to the job's output");
     }
-}
-
-/// Removes [`KEEP`] if the disk is low, so that a job which has filled it does not block the worker. Returns whether it did.
-async fn allow_eviction(dir: &AttemptDir) -> bool {
-    let keep = dir.path().join(KEEP);
-    let remove =
-        move || Space::of(&keep).is_ok_and(Space::is_low) && fs::remove_file(&keep).is_ok();
-    spawn_blocking(remove).await.unwrap_or(false)
 }
 
 /// Creates the empty marker file `name` in the attempt's directory. Being empty, it can usually be created even on a full disk.

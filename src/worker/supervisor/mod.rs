@@ -27,12 +27,10 @@ use tokio::{
 pub use self::watcher::Event;
 use self::watcher::{Command, Watcher};
 use crate::{
-    attempt_dir::{
-        DataDir, Ended, Exit, Found, Intent, Launch, Status, StopCause, Stopped, retry_with_space,
-        scan,
-    },
+    attempt_dir::{DataDir, Ended, Exit, Found, Intent, Launch, Status, StopCause, Stopped, scan},
     driver::secrets::SecretEnv,
     launcher::client::Launcher,
+    room,
     shim::control::{self, ToShim},
     system::{
         clock::{boot_id, wall_clock},
@@ -141,7 +139,7 @@ impl Supervisor {
     /// Checks that the data directory is writable and has space for new attempts.
     pub async fn probe(&self) -> Result<(), String> {
         let dir = self.dir.clone();
-        blocking(move || retry_with_space(&dir, || dir.probe()))
+        blocking(move || room::retry(&dir, || dir.probe()))
             .await
             .map_err(|error| cannot_write(&self.dir, &error))
     }
@@ -234,7 +232,7 @@ fn prepare(dir: &DataDir, boot_id: &str, launches: Vec<(Launch, Option<SecretEnv
     let (mut pending, mut failed) = (Vec::new(), BTreeMap::new());
     for (launch, secrets) in launches {
         let attempt = launch.attempt;
-        match retry_with_space(dir, || dir.attempt(attempt).create(launch.clone(), boot_id)) {
+        match room::retry(dir, || dir.attempt(attempt).create(launch.clone(), boot_id)) {
             Ok(_) => pending.push((attempt, secrets)),
             Err(error) => {
                 let ended = Ended::WorkerFailed { message: cannot_write(dir, &error) };

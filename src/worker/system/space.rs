@@ -7,14 +7,23 @@ use rustix::{
     io::Errno,
 };
 
+use drigs_core::model::{Bytes, counted};
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Amount {
     pub bytes: u64,
     pub inodes: u64,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resource {
+    Bytes,
+    Inodes,
+}
+
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Space {
+    pub used: Amount,
     /// What ordinary users can still take. Root may have more.
     pub free: Amount,
     /// With less free than this, the file system is *low*. Zero where it reports no size, as Btrfs does for inodes.
@@ -39,6 +48,7 @@ impl Space {
         let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
         let size = Amount { bytes: bytes(disk.f_blocks), inodes: disk.f_files };
         Ok(Space {
+            used: size.less(Amount { bytes: bytes(disk.f_bfree), inodes: disk.f_ffree }),
             free: Amount { bytes: bytes(disk.f_bavail), inodes: disk.f_favail },
             minimum: size.zip(MAX_MINIMUM, |size, max| max.min(size / MINIMUM_DIVISOR)),
         })
@@ -56,6 +66,24 @@ impl Space {
     /// Returns how much to evict. Eviction begins a quarter above the minimum, so that caches alone never make a disk low.
     pub fn shortfall(self) -> Amount {
         self.minimum.zip(self.free, |minimum, free| (minimum + minimum / 4).saturating_sub(free))
+    }
+}
+
+impl Resource {
+    pub fn of(self, amount: Amount) -> u64 {
+        match self {
+            Resource::Bytes => amount.bytes,
+            Resource::Inodes => amount.inodes,
+        }
+    }
+
+    /// Rounds bytes down to MiB.
+    pub fn show(self, amount: u64) -> String {
+        match self {
+            Resource::Bytes if amount >= 1 << 20 => Bytes::from_mib(amount >> 20).to_string(),
+            Resource::Bytes => Bytes(amount).to_string(),
+            Resource::Inodes => counted(amount, "inode"),
+        }
     }
 }
 

@@ -1,13 +1,18 @@
-//! A model of the agent around `worker::reconcile`. It sends complete reports, follows only the latest leader, and keeps a result
-//! until the assignments no longer contain its attempt.
+//! The simulated I/O around the worker's own table of [`Attempts`]: the session with the leader, and the actions that the attempts'
+//! state machines ask for.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use drigs_core::model::{
-    Assignment, Assignments, AttemptId, AttemptReport, EndReason, Ending, GpuHealth, Millis, Phase,
-    RenewalReport, StopReason, Timestamp,
+    Assignment, Assignments, AttemptId, EndReason, Ending, GpuHealth, Millis, Phase, RenewalReport,
+    Timestamp,
 };
-use drigs_worker::agent::reconcile::{Action, Capacity, Local, StopCause, reconcile};
+use drigs_worker::agent::{
+    attempts::Attempts,
+    lifecycle::{Action, Conditions, Event, Now, Stage, Step, end_reason},
+    reconcile::{Capacity, StopCause},
+};
+use drigs_worker::{attempt_dir::Held, system::clock::BootTime};
 
 use super::failover::FailoverEvent;
 use super::machine::Process;
@@ -27,8 +32,9 @@ pub struct Agent {
     reports: u64,
     /// When each report was sent, by the machine's clock.
     sent: BTreeMap<(usize, u64), u64>,
-    /// The latest accepted assignments. `None` until the first arrive, which differs from an empty set.
-    orders: Option<Vec<Assignment>>,
+    pub attempts: Attempts,
+    /// Whether assignments have arrived. Until then, the agent does not reconcile.
+    has_orders: bool,
 }
 
 impl World {
@@ -55,9 +61,6 @@ impl World {
         if touches_contact && it.disk.contact.is_some() {
             it.disk.contact = Some(it.time(now));
         }
-        if !adopts {
-            it.overlooked = it.processes.keys().copied().collect();
-        }
         if !it.processes.is_empty() {
             *self.coverage.entry("re-adoption").or_default() += 1;
         }
@@ -71,13 +74,40 @@ impl World {
             hint: None,
             reports: 0,
             sent: BTreeMap::new(),
-            orders: no_orders_are_empty.then(Vec::new),
+            attempts: Attempts::default(),
+            has_orders: no_orders_are_empty,
         });
+        self.adopt(number, adopts);
         self.note(|| format!("machine {number}: the agent starts"));
         self.after(1, SimEvent::Dial(number, incarnation));
         self.after(2, SimEvent::ReportDue(number, incarnation));
         if self.failover.is_some() && !self.machines[number].is_old {
             self.after(3, SimEvent::Failover(FailoverEvent::RenewalDue(number, incarnation)));
+        }
+    }
+
+    /// Rebuilds the table from the machine's disk, with the results of this boot and, if `adopts_running`, its processes.
+    fn adopt(&mut self, number: usize, adopts_running: bool) {
+        let (it, now) = (&mut self.machines[number], Now { wall: Timestamp(0), boot: BootTime(0) });
+        let attempts = &mut it.agent.as_mut().expect("it has just started").attempts;
+        for (id, process) in it.processes.iter().filter(|_| adopts_running) {
+            let (slice, epoch) = (&process.slice, process.epoch);
+            let gpus = slice.gpus.iter().map(|it| it.gpu.clone()).collect();
+            attempts.adopt(
+                *id,
+                Held { epoch, cpus: slice.cpus, memory: slice.memory, gpus },
+                String::new(),
+            );
+            attempts.handle(*id, Event::Reached(Step::Command), now);
+        }
+        for report in it.disk.results.values().filter(|report| report.epoch == it.epoch) {
+            let Phase::Ended(outcome) = report.phase.clone() else { continue };
+            attempts.adopt(
+                report.attempt,
+                Held { epoch: report.epoch, ..Held::default() },
+                String::new(),
+            );
+            attempts.handle(report.attempt, Event::Finished(outcome), now);
         }
     }
 
@@ -158,27 +188,20 @@ impl World {
         if agent.sent.len() > 500 {
             agent.sent.pop_first();
         }
-        let phase_of = |process: &Process| match process.stopping {
-            Some(stopping) if early => {
-                let mut ending = Ending::new(stopping.reason, Timestamp(0));
-                ending.signal = Some(9);
-                Phase::Ended(ending)
+        let mut attempts = Vec::from_iter(agent.attempts.reports());
+        for report in attempts.iter_mut().filter(|_| early) {
+            if let Some(stopping) = it.processes.get(&report.attempt).and_then(|it| it.stopping) {
+                report.phase = Phase::Ended(Ending {
+                    signal: Some(9),
+                    ..Ending::new(stopping.reason, Timestamp(0))
+                });
             }
-            _ => Phase::Running,
-        };
-        let running = it.processes.iter().map(|(attempt, process)| AttemptReport {
-            attempt: *attempt,
-            epoch: process.epoch,
-            phase: phase_of(process),
-        });
-        let ended = it.disk.results.values().filter(|report| report.epoch == it.epoch).cloned();
-        let attempts = running.chain(ended).collect();
+        }
         let gpus = it.gpus.clone();
         let (machine, version) = (format!("machine-{number}"), it.disk.grant.version);
         let renewal = (!it.is_old).then_some(RenewalReport { machine, version });
         if self.has(Plant::ResultForgottenOnceReported) {
-            let it = &mut self.machines[number];
-            it.disk.results.retain(|_, report| report.epoch < it.epoch);
+            self.forget_results(number);
         }
         let gpus = (!gpus.is_empty() && self.rng.one_in(10)).then_some(gpus);
         self.send_up(session, Up::Report { number: report, attempts, gpus, renewal });
@@ -256,7 +279,8 @@ impl World {
         let is_unassigned = |id: &AttemptId| orders.iter().all(|order| order.attempt != *id);
         let can_freeze = it.processes.iter().filter(|(_, process)| process.run_lease.is_some());
         let moved: Vec<_> = can_freeze.map(|(id, _)| *id).filter(is_unassigned).collect();
-        agent.orders = Some(orders);
+        agent.attempts.assign(orders, Now { wall: Timestamp(0), boot: BootTime(time) });
+        agent.has_orders = true;
         for attempt in moved {
             if !self.has(Plant::ThawedBeforeTheKill) {
                 self.cover("frozen attempt killed");
@@ -272,82 +296,110 @@ impl World {
 
     /// Reconciles the machine with its latest assignments. Returns whether anything changed.
     pub fn reconcile_worker(&mut self, number: usize) -> bool {
-        let restarts = self.has(Plant::FinishedAttemptsAreRestarted);
-        let it = &self.machines[number];
-        let orders = it.agent.as_ref().and_then(|agent| agent.orders.clone());
-        let Some(orders) = orders else { return false };
-        let mut local: BTreeMap<AttemptId, Local> = BTreeMap::new();
-        for report in it.disk.results.values().filter(|it| it.epoch == self.machines[number].epoch)
-        {
-            local.insert(report.attempt, Local::Ended);
+        if self.has(Plant::FinishedAttemptsAreRestarted) {
+            self.forget_results(number);
         }
-        if restarts {
-            local.clear();
-        }
-        for (attempt, process) in it.processes.iter() {
-            if !it.overlooked.contains(attempt) {
-                local.insert(*attempt, live(process));
-            }
-        }
+        let (now, starts_late) =
+            (self.worker_time(number), self.has(Plant::LateStartCountsFromItsStart));
+        let it = &mut self.machines[number];
+        let Some(mut agent) = it.agent.take_if(|agent| agent.has_orders) else { return false };
+        let (ended_before, mut refused) = (agent.attempts.select(Stage::has_ended), 0);
         let capacity = Capacity { cpus: it.cpus, memory: it.memory };
-        let actions = reconcile(&orders, &local, capacity);
-        let mut changed = false;
-        for action in actions {
-            changed |= self.perform(number, &orders, action);
+        // An assignment can arrive so late that `lost_after` has passed.
+        let actions = agent.attempts.reconcile(capacity, now, &mut |order| {
+            let end = it.executes_until(order.lost_after, order.run_lease.filter(|_| !it.is_old));
+            let is_late = end.is_some_and(|end| end <= now.boot.0) && !starts_late;
+            let is_undecided = is_late || order.slice.epoch != it.epoch;
+            refused += u32::from(is_undecided);
+            Conditions { is_undecided, ..Conditions::default() }
+        });
+        let mut declined = agent.attempts.reports().collect::<Vec<_>>();
+        declined.retain(|it| {
+            matches!(it.phase, Phase::Ended(_)) && !ended_before.contains(&it.attempt)
+        });
+        it.agent = Some(agent);
+        (0..refused).for_each(|_| self.cover("start refused as too late"));
+        let mut changed = !declined.is_empty();
+        for report in declined {
+            self.cover("decline");
+            let Phase::Ended(ending) = report.phase else { unreachable!("retained above") };
+            self.record(number, report.attempt, self.machines[number].epoch, ending.reason);
+        }
+        for (attempt, action) in actions {
+            changed |= self.perform(number, attempt, action);
         }
         changed
     }
 
-    fn perform(&mut self, number: usize, orders: &[Assignment], action: Action) -> bool {
-        let order_of = |attempt| orders.iter().find(|order| order.attempt == attempt);
-        match action {
-            Action::Start(attempt) => {
-                let order = order_of(attempt).expect("only assigned attempts start");
-                self.start(number, order)
-            }
-            Action::Stop(attempt, StopCause::Ordered(reason)) => {
-                self.cover("stop");
-                self.stop(number, attempt, end_reason(reason), Millis(u64::MAX));
-                true
-            }
-            Action::Stop(attempt, StopCause::NotOurs)
-                if self.has(Plant::ThawedBeforeTheKill)
-                    && self.machines[number].processes[&attempt].frozen_since.is_some() =>
-            {
-                false
-            }
-            Action::Stop(attempt, StopCause::NotOurs) => {
-                self.cover("stopped as not ours");
-                self.observe_unassigned(number, attempt);
-                self.stop(number, attempt, EndReason::NodeLost, Millis(u64::MAX));
-                true
-            }
-            Action::Account(attempt) => unreachable!("{attempt}: nothing is recovered here"),
-            Action::Decline(attempt, reason) => {
-                self.cover("decline");
-                let epoch = self.machines[number].epoch;
-                self.record(number, attempt, epoch, end_reason(reason));
-                true
-            }
-            Action::Forget(attempt) => {
-                self.machines[number].disk.results.remove(&attempt);
-                false
-            }
+    /// Passes an event to an attempt's state machine, if the machine has an agent, and performs the resulting action.
+    pub fn tell_agent(&mut self, number: usize, attempt: AttemptId, event: Event) {
+        let now = self.worker_time(number);
+        if let Some(action) =
+            self.agent(number).and_then(|it| it.attempts.handle(attempt, event, now))
+        {
+            self.perform(number, attempt, action);
         }
     }
 
-    /// Starts an attempt, unless its assignment arrived so late that `lost_after` has passed. Returns whether it started.
-    fn start(&mut self, number: usize, order: &Assignment) -> bool {
-        let it = &self.machines[number];
-        let run_lease = order.run_lease.filter(|_| !it.is_old);
-        let late = it
-            .executes_until(order.lost_after, run_lease)
-            .is_some_and(|end| end <= it.time(self.now));
-        if (late && !self.has(Plant::LateStartCountsFromItsStart)) || order.slice.epoch != it.epoch
+    fn worker_time(&self, number: usize) -> Now {
+        Now { wall: Timestamp(0), boot: BootTime(self.machines[number].time(self.now)) }
+    }
+
+    /// Drops the results of this boot as if the leader had recorded them.
+    fn forget_results(&mut self, number: usize) {
+        for attempt in
+            self.agent(number).map(|it| it.attempts.select(Stage::has_ended)).unwrap_or_default()
         {
-            self.cover("start refused as too late");
-            return false;
+            self.tell_agent(number, attempt, Event::Committed);
         }
+    }
+
+    /// Returns whether there is something to report.
+    fn perform(&mut self, number: usize, attempt: AttemptId, action: Action) -> bool {
+        match action {
+            Action::Launch => {
+                let order =
+                    self.agent(number).and_then(|it| it.attempts.assignment(attempt).cloned());
+                self.start(number, &order.expect("only assigned attempts start"));
+            }
+            Action::Stop(StopCause::NotOurs)
+                if self.has(Plant::ThawedBeforeTheKill)
+                    && self.machines[number].processes[&attempt].frozen_since.is_some() =>
+            {
+                self.tell_agent(number, attempt, Event::StopIsOutdated);
+                return false;
+            }
+            Action::Stop(cause) => {
+                if cause == StopCause::NotOurs {
+                    self.observe_unassigned(number, attempt);
+                }
+                self.cover(if cause == StopCause::NotOurs {
+                    "stopped as not ours"
+                } else {
+                    "stop"
+                });
+                self.stop(number, attempt, end_reason(cause), Millis(u64::MAX));
+            }
+            Action::Upload(outcome) | Action::Abandon(outcome) => {
+                self.tell_agent(number, attempt, Event::Finished(outcome))
+            }
+            Action::Archive => {
+                self.machines[number].disk.results.remove(&attempt);
+                return false;
+            }
+            Action::Download
+            | Action::CancelDownload
+            | Action::ShortenRetries
+            | Action::Enforce(_)
+            | Action::Account => {
+                unreachable!("{attempt}: no job has data or limits, and nothing is recovered")
+            }
+        }
+        true
+    }
+
+    fn start(&mut self, number: usize, order: &Assignment) {
+        let run_lease = order.run_lease.filter(|_| !self.machines[number].is_old);
         if order.prefetched {
             self.cover("prefetched start");
         }
@@ -369,7 +421,6 @@ impl World {
             stopping: None,
         };
         self.launch(number, order.attempt, process);
-        true
     }
 
     /// Draws an attempt's outcome and run time from the parameters in the job's environment.
@@ -400,21 +451,5 @@ impl World {
                 false => GpuHealth::Healthy,
             };
         }
-    }
-}
-
-fn live(process: &Process) -> Local {
-    Local::Live {
-        cpus: process.slice.cpus,
-        memory: process.slice.memory,
-        stopping: process.stopping.is_some(),
-    }
-}
-
-fn end_reason(reason: StopReason) -> EndReason {
-    match reason {
-        StopReason::User => EndReason::User,
-        StopReason::Preempted | StopReason::Requeue => EndReason::Preempted,
-        StopReason::GangFailed => EndReason::GangFailed,
     }
 }

@@ -31,13 +31,13 @@ const REQUIRED_COVERAGE: &[&str] = &[
 /// Each planted fault, with a seed to try first. An outdated seed only costs time; the test prints the current ones.
 const PLANTS: &[(Plant, u64)] = &[
     (Plant::FencedVoterRenews, 1),
-    (Plant::FencesForgottenAtRestart, 1),
+    (Plant::FencesForgottenAtRestart, 2),
     (Plant::RestartTakenAsNoRenewal, 18),
     (Plant::LastRenewalIgnored, 1),
-    (Plant::SilentVoterTakenAsFenced, 1),
+    (Plant::SilentVoterTakenAsFenced, 3),
     (Plant::RemovedVoterTakenAsFenced, 1),
     (Plant::RenewalCountedFromReceipt, 12),
-    (Plant::RenewalExtendsLostAfter, 10),
+    (Plant::RenewalExtendsLostAfter, 2),
     (Plant::ThawedBeforeTheKill, 1),
     (Plant::OldWorkerClaimsToFreeze, 25),
     (Plant::ShimsNeedTheAgent, 2),

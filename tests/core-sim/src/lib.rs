@@ -85,7 +85,7 @@ const SEEDS_PER_FAULT: Range<u64> = 1..201;
 /// Seeds to try first, for faults that few seeds expose. An outdated entry only costs time; the test prints the current seeds.
 const KNOWN_SEEDS: &[(Plant, u64)] = &[
     (Plant::ContactCountedFromReceipt, 9),
-    (Plant::ContactRenewedWithoutAnswer, 25),
+    (Plant::ContactRenewedWithoutAnswer, 44),
     (Plant::ContactForgottenByShims, 63),
     (Plant::WorkerClockStandsStill, 13),
     (Plant::LateStartCountsFromItsStart, 35),

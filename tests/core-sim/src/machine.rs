@@ -8,6 +8,7 @@ use drigs_core::model::{
     Epoch, Gpu, GpuHealth, LostAfter, MilliCpus, Millis, Phase, RenewalGrant, Slice, Timestamp,
 };
 use drigs_core::state::RegisterWorker;
+use drigs_worker::agent::lifecycle::{Event, Step};
 use uuid::Uuid;
 
 use super::agent::Agent;
@@ -34,8 +35,6 @@ pub struct Machine {
     pub processes: BTreeMap<AttemptId, Process>,
     pub agent: Option<Agent>,
     pub agents: u64,
-    /// Running attempts that the agent failed to adopt because of a planted fault.
-    pub overlooked: BTreeSet<AttemptId>,
     clock: Clock,
     /// Total time for which a planted fault stopped the clock.
     pub slept: u64,
@@ -114,7 +113,6 @@ impl Machine {
             processes: BTreeMap::new(),
             agent: None,
             agents: 0,
-            overlooked: BTreeSet::new(),
             clock: Clock::new(rng.between(9_900, 10_100), 0),
             slept: 0,
             next_check: None,
@@ -196,7 +194,6 @@ impl World {
         let it = &mut self.machines[number];
         it.up = false;
         it.agent = None;
-        it.overlooked.clear();
         for attempt in std::mem::take(&mut it.processes).into_keys() {
             self.oracle.ended(attempt, number, None, EndKind::PowerCut);
         }
@@ -236,6 +233,7 @@ impl World {
         self.note(|| format!("machine {number} starts {attempt}"));
         self.observe_start(number, attempt, &process);
         self.machines[number].processes.insert(attempt, process);
+        self.tell_agent(number, attempt, Event::Reached(Step::Command));
         self.schedule_process_check(number);
     }
 
@@ -243,8 +241,9 @@ impl World {
     pub fn record(&mut self, number: usize, attempt: AttemptId, epoch: Epoch, reason: EndReason) {
         let ending = Ending::new(reason, Timestamp(0));
         self.oracle.ended(attempt, number, Some(ending.clone()), EndKind::NeverStarted);
-        let report = AttemptReport { attempt, epoch, phase: Phase::Ended(ending) };
+        let report = AttemptReport { attempt, epoch, phase: Phase::Ended(ending.clone()) };
         self.machines[number].disk.results.insert(attempt, report);
+        self.tell_agent(number, attempt, Event::Finished(ending));
     }
 
     /// Signals an attempt's processes, and kills them after the grace period.
@@ -351,12 +350,13 @@ impl World {
         self.note(|| format!("machine {number}: {attempt} ends, {}", ending.reason));
         let it = &mut self.machines[number];
         let process = it.processes.remove(&attempt).expect("the process is running");
-        it.overlooked.remove(&attempt);
         let report =
             AttemptReport { attempt, epoch: process.epoch, phase: Phase::Ended(ending.clone()) };
         it.disk.results.insert(attempt, report);
-        self.oracle.ended(attempt, number, Some(ending), kind);
-        if self.machines[number].agent.is_some() {
+        self.oracle.ended(attempt, number, Some(ending.clone()), kind);
+        if let Some(agent) = &self.machines[number].agent {
+            let is_ours = agent.attempts.is_ours(attempt);
+            self.tell_agent(number, attempt, Event::Exited { outcome: ending, is_ours });
             self.reconcile_worker(number);
             self.report(number);
         } else {

@@ -49,9 +49,10 @@ pub async fn is_superseded(task: TaskId, attempt: Option<u32>, session: &Session
     !view.status.is_final() && (awaits_retry(&view) || is_later)
 }
 
-/// Returns whether the task's last attempt has finished and the next one is not yet placed.
+/// Returns whether the task's last attempt has finished and the next one is not yet placed. One that gave way before it started has
+/// no outcome, and does not count.
 fn awaits_retry(view: &TaskView) -> bool {
-    view.attempt > 0 && view.placed_at.is_none()
+    view.ended.is_some() && view.placed_at.is_none()
 }
 
 /// Returns whether the task's latest attempt has a log to read. If the attempt failed to start, its log is the error message.

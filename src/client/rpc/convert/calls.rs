@@ -263,7 +263,8 @@ message!(TaskFilter + Consistency <=> ListTasksRequest {
 } + stale);
 message!(TaskPage <=> TaskPage { tasks, next });
 message!(TaskView <=> TaskView {
-    task_id, index, status, attempt, failures, worker_names, gpus, stopping, ended, parameters, results,
+    task_id, index, status, attempt, failures, worker_names, gpus, stopping, ended, parameters, results, stage,
+    latest_end: latest_end_ms,
     placed_at: placed_at_ms,
     started_at: started_at_ms,
     ended_at: ended_at_ms,

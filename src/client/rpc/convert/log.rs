@@ -64,6 +64,8 @@ oneof!(Command <=> command::Kind {
     RecordSilence { worker, connection, silence },
     GiveUpAttempt { attempt, worker },
     ReleasePart { attempt, worker, epoch },
+    SetStage { attempt, worker, stage },
+    RecordDeletion { attempt, worker },
     DropRunLease { attempt, worker },
     RecordWarning { attempt, worker, text },
     ReinstateAttempt { attempt, worker, epoch },

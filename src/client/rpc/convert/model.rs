@@ -4,9 +4,9 @@ use super::checks::{has_text, is_set, valid_weight};
 use super::wire::{Malformed, Wire, invalid};
 use crate::rpc::proto::{self, rule_change::Kind};
 use drigs_core::model::{
-    AttemptId, EndReason, Ending, Gpu, GpuGrant, GpuHealth, Grant, JobId, Placement, PlacementRule,
-    Queue, Reservation, Role, RuleChange, Rules, Slice, StateSet, StopReason, Tail, TaskId,
-    TaskState, TokenChange, TokenHash, UserName, UserRule,
+    AttemptId, AttemptStage, EndReason, Ending, Gpu, GpuGrant, GpuHealth, Grant, JobId, Placement,
+    PlacementRule, Queue, Reservation, Role, RuleChange, Rules, Slice, StateSet, StopReason, Tail,
+    TaskId, TaskState, TokenChange, TokenHash, UserName, UserRule,
 };
 use drigs_core::state::Target;
 
@@ -82,6 +82,7 @@ enumeration!(EndReason {
     DependencyFailed,
     DiskFull,
 });
+enumeration!(AttemptStage { Setup, Command, Upload });
 enumeration!(StopReason { User, Preempted, Requeue, GangFailed });
 
 message!(Gpu <=> Gpu in "gpu." {

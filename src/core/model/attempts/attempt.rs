@@ -5,7 +5,8 @@ use std::{collections::BTreeSet, fmt, str::FromStr};
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Bytes, JobId, Metrics, Millis, ParseIdError, Results, Slice, Timestamp, WorkerId, is_default,
+    AttemptStage, Bytes, Deadline, JobId, JobSpec, Metrics, Millis, ParseIdError, Results, Slice,
+    Timestamp, WorkerId, is_default,
 };
 
 /// The status and retry counters of a task that has been assigned to a worker at least once. Before that, a task has no record of
@@ -32,6 +33,10 @@ pub struct Task {
     /// yet return with the attempt's result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub given_up: Option<Box<Attempt>>,
+    /// The number of attempts in a row, up to the last one that has ended, that never started and so have no output.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[doc(hidden)]
+    pub unstarted: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,7 +79,8 @@ pub struct Attempt {
     /// Whether the attempt is being stopped because its service goes to sleep.
     #[serde(default, skip_serializing_if = "is_default")]
     pub sleeps: bool,
-    /// The waiting job on whose reserved GPUs the attempt started. The policy's limit of preemptions does not apply to such an attempt.
+    /// The waiting job on whose reserved resources the attempt started, if it may have to give them back. The policy's limit of
+    /// preemptions does not apply to such an attempt.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lender: Option<JobId>,
 }
@@ -92,6 +98,13 @@ pub struct Part {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[doc(hidden)]
     pub released_at: Option<Timestamp>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[doc(hidden)]
+    pub stage: AttemptStage,
+    /// When the part left [`AttemptStage::Setup`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[doc(hidden)]
+    pub setup_ended_at: Option<Timestamp>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -222,9 +235,62 @@ impl Task {
             TaskStatus::Queued { .. } | TaskStatus::Ended { .. } => None,
         }
     }
+
+    /// Whether the attempt `number` is known to have ended without starting.
+    #[doc(hidden)]
+    pub fn never_started(&self, number: u32) -> bool {
+        let last_ended = self.attempts.saturating_sub(u32::from(self.attempt().is_some()));
+        last_ended.checked_sub(number).is_some_and(|later| later < self.unstarted)
+    }
+
+    /// Whether the task waits again because its last attempt gave its resources to other jobs before it started.
+    #[doc(hidden)]
+    pub fn has_given_way(&self) -> bool {
+        let TaskStatus::Queued { last: Some(last), .. } = &self.status else { return false };
+        self.unstarted > 0 && last.reason == EndReason::Preempted
+    }
 }
 
 impl Attempt {
+    /// Returns the earliest stage of the parts that are running.
+    #[doc(hidden)]
+    pub fn stage(&self) -> Option<AttemptStage> {
+        self.parts.iter().filter(|it| it.status == PartStatus::Running).map(|it| it.stage).min()
+    }
+
+    /// Whether no part is known to have begun its command.
+    #[doc(hidden)]
+    pub fn is_before_command(&self) -> bool {
+        let is_before =
+            |it: &Part| it.status == PartStatus::Assigned || it.stage == AttemptStage::Setup;
+        self.started_at.is_none() || self.parts.iter().all(is_before)
+    }
+
+    /// Returns the time from which the time limit counts, unless a part is still in its setup.
+    #[doc(hidden)]
+    pub fn command_start(&self) -> Option<Timestamp> {
+        let started_at = self.started_at.filter(|_| self.stage() != Some(AttemptStage::Setup))?;
+        Some(self.parts.iter().filter_map(|it| it.setup_ended_at).fold(started_at, Ord::max))
+    }
+
+    /// Returns when the command reaches the time limit of `spec`, while that command runs.
+    #[doc(hidden)]
+    pub fn time_limit_at(&self, spec: &JobSpec) -> Option<Timestamp> {
+        let start = self.command_start().filter(|_| self.stage() != Some(AttemptStage::Upload))?;
+        Some(start + spec.time_limit?)
+    }
+
+    #[doc(hidden)]
+    pub fn deadline(&self, spec: &JobSpec) -> Deadline {
+        match (self.stop, spec.max_run_time(), self.command_start()) {
+            (Some(StopReason::Preempted), _, _) => Deadline::In(spec.max_stop_time()),
+            (Some(_), _, _) => Deadline::In(spec.stop.grace),
+            (None, None, _) => Deadline::Unknown,
+            (None, Some(length), None) => Deadline::In(length),
+            (None, Some(length), Some(start)) => Deadline::At(start + length),
+        }
+    }
+
     /// Returns the results of the first node that has any.
     #[doc(hidden)]
     pub fn results(&self) -> Option<&Results> {

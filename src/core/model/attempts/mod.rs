@@ -8,4 +8,5 @@ pub(super) mod failover;
 pub(super) mod quick_failures;
 pub(super) mod refusal;
 pub(super) mod results;
+pub(super) mod stage;
 pub(super) mod state_set;

@@ -9,8 +9,9 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Blockers, Collect as _, DependencyKind, Ending, Findings, GpuUuid, IndexSet, JobId, JobSpec,
-    Layout, Millis, Notified, NotifyEvent, Refusals, Sleep, Timestamp, UserName, is_default,
+    AttemptId, Blockers, Collect as _, DatasetSource, DependencyKind, Ending, Findings, GpuUuid,
+    IndexSet, JobId, JobSpec, Layout, Millis, Notified, NotifyEvent, Refusals, Sleep, Timestamp,
+    UserName, WorkerName, is_default,
 };
 
 /// A job's record in the replicated state. Unstarted and finished tasks are stored here as index ranges, so a large array stays
@@ -67,7 +68,7 @@ pub struct Job {
     /// The ids of the workers that had the job's [`HostPaths`](crate::model::HostPaths) at its submission, if others lacked them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preferred: Option<Arc<IndexSet>>,
-    /// Set while the job waits for the workers that have its datasets: what `preferred` becomes after [`Job::DATA_WAIT`].
+    /// Set while the job waits for the workers that have its datasets: what `preferred` becomes after [`Job::data_wait`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fallback: Option<Arc<IndexSet>>,
     /// How the first attempt that did not run as submitted differed, for example because its worker lacked the Python environment.
@@ -113,12 +114,35 @@ impl Hold {
 }
 
 impl Job {
-    /// How long after its submission a job waits for a worker that has its datasets.
+    /// The maximum of [`Job::data_wait`].
     #[doc(hidden)]
     pub const DATA_WAIT: Millis = Millis::from_secs(60);
+    /// The bytes per millisecond that a download is assumed to reach: 1 Gbit/s.
+    const DOWNLOAD_RATE: u64 = 125_000;
     /// Maximum length of a worker's text in [`Job::warning`], in characters. Changing it needs a new feature level.
     #[doc(hidden)]
     pub const MAX_WARNING_CHARS: usize = 1024;
+
+    /// Returns how long after its submission the job waits for a worker that has its datasets: as long as fetching them would take.
+    /// The time that a dataset's command takes is unknown, and counts as the maximum.
+    #[doc(hidden)]
+    pub fn data_wait(&self) -> Millis {
+        let datasets = self.spec.project().datasets.iter().flat_map(|it| &it.resolved);
+        let time = datasets.fold(Millis(0), |time, it| match &it.source {
+            DatasetSource::Stored { tree, .. } => time + Millis(tree.size.0 / Job::DOWNLOAD_RATE),
+            DatasetSource::Command(_) => time + Job::DATA_WAIT,
+            DatasetSource::Path(_) => time,
+        });
+        time.min(Job::DATA_WAIT)
+    }
+
+    /// Returns the text that tells a job's owner of a `RecordDeletion`. Changing it needs a new feature level.
+    #[doc(hidden)]
+    pub fn deletion_notice(attempt: AttemptId, worker: &WorkerName) -> String {
+        format!(
+            "attempt {attempt} on {worker}: its files were deleted early, because files that were stored nowhere else filled the worker's disk"
+        )
+    }
 
     /// Creates the record of a job that was just submitted.
     pub fn new(spec: JobSpec, user: UserName, now: Timestamp) -> Job {

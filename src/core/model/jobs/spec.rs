@@ -347,6 +347,23 @@ impl JobSpec {
         notice.map_or(Millis(0), |notice| notice.before) + self.stop.grace
     }
 
+    /// Returns the longest time from the start of the command until its processes have ended.
+    #[doc(hidden)]
+    pub fn max_run_time(&self) -> Option<Millis> {
+        self.time_limit.map(|limit| limit + self.stop.grace)
+    }
+
+    /// Whether downloads or a setup can delay the command.
+    #[doc(hidden)]
+    pub fn has_lead_time(&self) -> bool {
+        let remote = self.remote();
+        remote.files.is_some()
+            || !remote.inputs.is_empty()
+            || remote.checkpoint_sync
+            || self.project().needs_setup()
+            || self.uses_container()
+    }
+
     /// Returns a copy of the spec without the contents of its uploaded files.
     pub fn without_file_contents(&self) -> JobSpec {
         let mut spec = self.clone();

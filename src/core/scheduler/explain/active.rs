@@ -5,12 +5,10 @@ use std::collections::BTreeSet;
 use crate::scheduler::format::{MAX_LISTED, expected_time, more, names, relative_time};
 use crate::{
     model::{
-        Attempt, AttemptId, Collect as _, Job, JobId, Link, LostAfter, Millis, PartStatus,
-        StopReason, Task, Timestamp, Worker, WorkerId, counted,
+        Attempt, AttemptId, AttemptStage, Collect as _, Job, JobId, Link, LostAfter, Millis,
+        PartStatus, StopReason, Task, Timestamp, Worker, WorkerId, counted,
     },
-    scheduler::{
-        Countdown, View, capacity::Deadline, feasibility::Destinations, subqueue::retry_times,
-    },
+    scheduler::{Countdown, View, feasibility::Destinations, subqueue::retry_times},
     state::State,
 };
 
@@ -58,11 +56,14 @@ impl Active<'_> {
                 now.since(attempt.placed_at)
             ),
         };
-        let end = Deadline::new(&self.job.spec, attempt.started_at, None).until(now);
         if reachable.iter().all(|part| !part.is_allocated()) {
             line += "; its command has ended, and its GPUs are free for other jobs";
-        } else if let Some(end) = end.filter(|_| running) {
-            line += &format!(", reaches its time limit {}", expected_time(end, now));
+        } else if attempt.stage() == Some(AttemptStage::Upload) {
+            line += "; its command has ended";
+        } else if let Some(end) = attempt.time_limit_at(&self.job.spec).filter(|_| running) {
+            line += &format!(", reaches its time limit {}", expected_time(end.max(now), now));
+        } else if let Some(limit) = self.job.spec.time_limit.filter(|_| running) {
+            line += &format!("; its time limit of {limit} begins after its setup");
         }
         if let Some(stop) = attempt.stop {
             line += match stop {
@@ -149,6 +150,15 @@ impl Active<'_> {
             }
         };
         format!("{failover}. Without a failover, {loss}")
+    }
+
+    /// Describes the job's tasks, or only the task `index`, that wait again after a handover.
+    pub fn describe_given_way(&self, index: Option<u32>) -> Option<String> {
+        let tasks = self.state.tasks_of(self.id);
+        let tasks = tasks.filter(|(task, _)| index.is_none_or(|index| task.index == index));
+        let count = tasks.filter(|(_, row)| row.has_given_way()).count();
+        let tasks = (count > 0).then(|| counted(count, "task"))?;
+        Some(format!("{tasks} gave way to other jobs before starting, which uses no retry"))
     }
 
     /// Describes the job's tasks that were requeued after a cluster failure.

@@ -137,6 +137,7 @@ pub fn explain_with(
             start::add(&mut result, estimate, eligible_at, view.now);
         }
     }
+    result.lines.extend(active.describe_given_way(index));
     if index.is_none() {
         result.lines.extend(active.describe_recovering());
         result.lines.extend(active.describe(None));
@@ -148,7 +149,7 @@ pub fn explain_with(
             true => "directory and Python environment",
             false => "datasets",
         };
-        let bound = job.fallback.as_ref().map(|_| format!(" up to {}", Job::DATA_WAIT));
+        let bound = job.fallback.as_ref().map(|_| format!(" up to {}", job.data_wait()));
         let bound = bound.unwrap_or_default();
         result.lines.push(format!(
             "the job waits{bound} for the workers that had its {what} when it was submitted; to allow all workers, run `drigs release {id}`"

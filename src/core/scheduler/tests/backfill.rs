@@ -90,7 +90,7 @@ fn jobs_that_end_before_the_reservation_are_backfilled() {
             1 wait: RESOURCES
             1 wait: PRIORITY
             1 wait: RESERVED
-            a reserved for 2 until 13:00:00
+            a reserved for 2 until 13:00:30
             1 running: -
             2 big: RESOURCES
             3 long: RESOURCES
@@ -103,7 +103,7 @@ fn jobs_that_end_before_the_reservation_are_backfilled() {
             7.0 -> a
             1 wait: RESOURCES
             2 wait: RESERVED
-            a reserved for 2 until 13:30:00
+            a reserved for 2 until 13:30:30
         "#]],
     );
 }
@@ -131,7 +131,7 @@ fn the_worker_that_is_free_soonest_is_reserved() {
             6.1 -> c
             1 wait: RESOURCES
             1 wait: PRIORITY
-            b reserved for 5 until 13:00:00
+            b reserved for 5 until 13:00:30
         "#]],
     );
 }
@@ -156,7 +156,7 @@ fn a_gang_is_not_starved_by_single_jobs() {
             4.0 -> c
             1 wait: RESOURCES
             1 wait: RESERVED
-            a c reserved for 3 until 13:00:00
+            a c reserved for 3 until 13:00:30
             1.0.1 ended: SUCCESS
             task 1.0 finished: SUCCESS
             job 1 finished: COMPLETED

@@ -74,7 +74,7 @@ fn quotas_and_reservations() {
          worker a gpus 2xA100:80G
          job one gpus 1 limit 1h
          job two gpus 1 limit 1h
-         book demo a for cat from 14:00:00 until 18:00:00
+         book demo a for cat from 14:00:30 until 18:00:00
          job three user bob gpus 2 limit 3h
          starts",
         expect![[r#"

@@ -93,8 +93,8 @@ fn insufficient_resources() {
               1 worker (f): unreachable for 10m
               1 worker (d): no GPUs with 10G of VRAM
               gpu-0 on c is quarantined: Xid 79
-              4.0.1 is using 2 GPUs, 1 CPU on b; ends in 30m at the latest
-              1.0.1 is using 1 GPU, 1 CPU on a; ends in 50m at the latest
+              4.0.1 is using 2 GPUs, 1 CPU on b; ends in 30m30s at the latest
+              1.0.1 is using 1 GPU, 1 CPU on a; ends in 50m30s at the latest
               2.0.1 is using 1 GPU, 1 CPU on a; no time limit
         "#]],
     );
@@ -175,9 +175,9 @@ fn overdue_time_limits() {
               1.0.1 is running on a, started 1h ago, reaches its time limit any moment now
             2: QUEUED RESOURCES
               1 worker (a): insufficient CPUs (8 requested, 4 free)
-              1.0.1 is using 4 CPUs on a; ends any moment now
+              1.0.1 is using 4 CPUs on a; ends in 30s at the latest
             3: QUEUED RESERVED, 1 ahead
-              resources on a are reserved for job 2, which is ahead in the queue and starts any moment now
+              resources on a are reserved for job 2, which is ahead in the queue and starts in 30s at the latest
               1 worker (a): resources available
               the start time is unknown: it depends on jobs without a time limit (--time)
         "#]],
@@ -423,8 +423,8 @@ fn running_starting_and_finished_tasks() {
             2: SCHEDULED RESOURCES, starts at 13:00:00
               10 tasks: 3 starting, 7 queued
               2 workers (a, b): insufficient CPUs (1 requested, 0 free)
-              1.0.1 is using 1 CPU on a; ends in 59m at the latest
-              1.0.1 is using 1 CPU on b; ends in 59m at the latest
+              1.0.1 is using 1 CPU on a; ends in 59m30s at the latest
+              1.0.1 is using 1 CPU on b; ends in 59m30s at the latest
               2.0.1 is using 1 CPU on a; no time limit
               2.1.1 is using 1 CPU on b; no time limit
               2.0.1 is starting on a, scheduled 1m ago

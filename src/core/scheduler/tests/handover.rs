@@ -27,7 +27,8 @@ fn hand_over(fixture: &mut Fixture) -> Vec<u64> {
     let (view, worker) = (fixture.view(), WorkerId(1));
     let state = &fixture.world.state;
     let used = &state.jobs.get(&JobId(1)).unwrap().spec.project().datasets[0];
-    let slow = [used.resolved.as_ref().unwrap().directory_name()];
+    let slow = vec![used.resolved.as_ref().unwrap().directory_name()];
+    let slow = handover::Datasets { slow, complete: Vec::new() };
     let found = handover::find(Scenario::new(&Planner::default(), state, &view), worker, &slow);
     let Some(handover::Handover { attempt, placements }) = found else { return Vec::new() };
     let ending = Ending::new(EndReason::Preempted, view.now);
@@ -60,13 +61,22 @@ fn only_a_suitable_job_gets_the_gpus() {
 }
 
 #[test]
-fn any_number_of_handovers_leaves_the_task_first_in_the_queue() {
-    let mut it = stalled("job j gpus 2 prio 5 array 0-99");
-    for index in 0..50 {
-        assert_eq!(hand_over(&mut it), [2]);
-        run(&mut it, &format!("end 2.{index}.1 ok"));
-        assert_eq!(it.plan(1).placements[0].task.job, JobId(1));
-        run(&mut it, "follow");
+fn a_task_hands_over_once_and_is_then_first_in_the_queue() {
+    let mut it = stalled("level 21\njob j gpus 2 prio 5 array 0-99");
+    assert_eq!(hand_over(&mut it), [2]);
+    assert!(it.run("explain 1").contains("1 task gave way to other jobs before starting"));
+    run(&mut it, "end 2.0.1 ok");
+    assert_eq!(it.plan(1).placements[0].task.job, JobId(1));
+    run(&mut it, "follow");
+    assert!(hand_over(&mut it).is_empty());
+}
+
+#[test]
+fn a_job_that_has_much_to_fetch_itself_does_not_get_the_gpus() {
+    for (size, jobs) in [("1K", &[2][..]), ("1M", &[])] {
+        let lines =
+            format!("dataset create ann e k2 stored other {size}\njob j gpus 2 prio 5 dataset e");
+        assert_eq!(hand_over(&mut stalled(&lines)), jobs, "{size}");
     }
 }
 

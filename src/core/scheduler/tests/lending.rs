@@ -98,6 +98,7 @@ fn a_loan_is_preempted_only_once_the_lender_can_start() {
             1 wait: RESERVED
             a reserved for 2 until some time
             3 wait: RESOURCES
+            a reserved for 2 until some time
             1.0.1 ended: SUCCESS
             task 1.0 finished: SUCCESS
             job 1 finished: COMPLETED

@@ -163,7 +163,7 @@ fn reserved_workers_are_idle_when_the_reservation_starts() {
             1.0 -> b
             4.0 -> a
             2 wait: RESERVED
-            b reserved for 2 until 17:00:00
+            b reserved for 2 until 17:00:30
             1.0 -> a
             2.0 -> b
             2 wait: PRIORITY
@@ -552,7 +552,7 @@ fn preemptible_jobs_may_use_reserved_capacity_under_srsf() {
             4.0 -> a gpu 2
             1 wait: RESOURCES
             1 wait: RESERVED
-            a reserved for 2 until 22:00:00
+            a reserved for 2 until 22:00:30
         "#]],
     );
 }
@@ -580,7 +580,7 @@ fn no_preemption_on_workers_that_the_job_cannot_use() {
               b: reserved for other users (reservation demo: ends in 2h)
               a shuts down in 30m, but the job's time limit is 1h, so the job might not finish there in time
               2 workers (a, b): insufficient CPUs (2 requested, 0 free)
-              1.0.1 is using 2 CPUs on a; ends in 10m at the latest
+              1.0.1 is using 2 CPUs on a; ends in 10m30s at the latest
               2.0.1 is using 2 CPUs on b; no time limit
         "#]],
     );
@@ -600,7 +600,7 @@ fn no_backfill_reservation_on_a_worker_that_shuts_down() {
             1: QUEUED RESOURCES
               notebook shuts down in 5m, but the job's time limit is 1h, so the job might not finish there in time
               1 worker (notebook): insufficient GPUs (8 requested, 7 free)
-              2.0.1 is using 1 GPU, 1 CPU on notebook; ends in 10s at the latest
+              2.0.1 is using 1 GPU, 1 CPU on notebook; ends in 40s at the latest
         "#]],
     );
 }
@@ -675,7 +675,7 @@ fn a_preempted_job_keeps_its_queue_position() {
             task 1.0 waits again
             1 wait: RESOURCES
             1 wait: RESERVED
-            a b reserved for 1 until 12:01:00
+            a b reserved for 1 until 12:01:30
             3.0.1 ended: SUCCESS
             task 3.0 finished: SUCCESS
             job 3 finished: COMPLETED

@@ -72,11 +72,10 @@ fn a_job_waits_for_the_worker_with_its_data_until_the_wait_ends() {
             dataset create ann d k command true: nothing
             1.0 -> b
             1 wait: PRIORITY
-            2: QUEUED RESOURCES
+            2: QUEUED RESOURCES, starts at 12:01:00
               1 worker (b): insufficient CPUs (1 requested, 0 free)
               1 worker (a): not known to have the job's datasets
               1.0.1 is using 1 CPU on b; no time limit
-              the start time is unknown: it depends on jobs without a time limit (--time)
               the job waits up to 1m for the workers that had its datasets when it was submitted; to allow all workers, run `drigs release 2`
             end-data-wait 2: nothing
             2.0 -> a

@@ -114,7 +114,7 @@ fn a_preemptible_job_is_not_skipped_for_a_reservation_that_it_may_ignore() {
             4.0 -> a
             1 wait: RESOURCES
             1 wait: RESERVED
-            a reserved for 2 until 13:00:00
+            a reserved for 2 until 13:00:30
         "#]],
     );
 }

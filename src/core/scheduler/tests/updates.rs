@@ -25,11 +25,11 @@ fn updates_reach_waiting_jobs_and_deadlines() {
             1.0.1 started
             1 wait: RESOURCES
             1 wait: RESERVED
-            a reserved for 2 until 13:00:00
+            a reserved for 2 until 13:00:30
             job 1 updated
             3.0 -> a gpu 1
             1 wait: RESOURCES
-            a reserved for 2 until 14:00:00
+            a reserved for 2 until 14:00:30
             job 2 updated
             2.0 -> a gpu 1
             1 wait: PRIORITY

@@ -6,12 +6,12 @@ use crate::level::EXIT_IMPLIES_START;
 use crate::level::{
     ATTEMPTS_FROM_ONE, EXACT_RESULTS_LEVEL, FAILURE_RESET, GANGS, GPU_FAULT_LIMIT, LENDING_LEVEL,
     LOG_TAILS, MACHINE_FAULT_FIRST, OOM_CAUSES, OVERLAP_LEVEL, PROJECTS_LEVEL, RULES,
-    SHARED_CLUSTER_LEVEL, USABLE_GPUS_LEVEL, WORKER_TIMES,
+    SHARED_CLUSTER_LEVEL, STAGES_LEVEL, USABLE_GPUS_LEVEL, WORKER_TIMES,
 };
 use crate::model::{
-    Attempt, AttemptId, Batch, Collect as _, EndReason, Ending, Epoch, GpuFaults, Job, JobId,
-    Millis, Part, PartStatus, Placement, Results, Retry, RetryCause, Slice, StopReason, Tail, Task,
-    TaskId, TaskStatus, Timestamp, Worker, WorkerId,
+    Attempt, AttemptId, AttemptStage, Batch, Collect as _, EndReason, Ending, Epoch, GpuFaults,
+    Job, JobId, Millis, Part, PartStatus, Placement, Results, Retry, RetryCause, Slice, StopReason,
+    Tail, Task, TaskId, TaskStatus, Timestamp, Worker, WorkerId,
 };
 use crate::state::{
     Conflict, Event, Outcome, Rejection, State,
@@ -63,6 +63,8 @@ impl State {
                     slice: slice.clone(),
                     status: PartStatus::Assigned,
                     released_at: None,
+                    stage: AttemptStage::default(),
+                    setup_ended_at: None,
                 })
                 .collect(),
             stop: None,
@@ -97,6 +99,7 @@ impl State {
                 served: Millis(0),
                 status: TaskStatus::Queued { not_before: Timestamp(0), last: None },
                 given_up: None,
+                unstarted: 0,
             }),
             None => Err(Rejection::TaskNotQueued(id)),
         }
@@ -295,13 +298,15 @@ impl State {
         Ok(events)
     }
 
-    /// Stops an attempt gracefully and requeues its task, within the policy's preemption limit.
+    /// Stops an attempt gracefully and requeues its task. Once its command has begun, that needs a preemptible job within the
+    /// policy's preemption limit.
     pub(super) fn preempt_attempt(&mut self, id: AttemptId) -> Outcome {
         let attempt = self.live_attempt(id).ok_or(Rejection::StaleAttempt(id))?;
         let may_stop = attempt.stop.is_none() && !attempt.prefetched;
         let task = self.tasks.get(&id.task).expect("a live attempt has a row");
         let below_limit = attempt.lender.is_some() || task.preemptions < self.policy().preemptions;
-        if !(may_stop && below_limit && self.job(id.task.job)?.spec.preemptible) {
+        let gives_way = self.counters.feature_level >= STAGES_LEVEL && attempt.is_before_command();
+        if !(may_stop && (gives_way || below_limit && self.job(id.task.job)?.spec.preemptible)) {
             return Err(Rejection::NotPreemptible(id));
         }
         let mut events = Vec::new();
@@ -462,7 +467,10 @@ impl State {
             self.blame_task(id.task, &mut ending);
         }
         events.push(Event::AttemptEnded(id, ending.clone()));
-        if attempt.stop == Some(StopReason::User) && !succeeded {
+        if attempt.stop == Some(StopReason::User) && (!succeeded || level >= STAGES_LEVEL) {
+            if succeeded {
+                ending.append_message("the command had already succeeded");
+            }
             ending.reason = EndReason::User;
         }
         self.count_quick_failure(id.task.job, &attempt, &ending);
@@ -471,6 +479,11 @@ impl State {
             ending.append_message("two GPUs failed under this job, so the job is not retried; if the hardware was at fault, use `drigs requeue`");
         }
         let mut task = self.tasks.get(&id.task).expect("put by the caller").clone();
+        let is_unstarted = attempt.started_at.is_none() && ending.reason != EndReason::StartFailed;
+        task.unstarted = match is_unstarted && level >= STAGES_LEVEL {
+            true => task.unstarted.saturating_add(1),
+            false => 0,
+        };
         let job = self.jobs.get(&id.task.job).expect("a task's job is in memory");
         let demand = self.demand_after(&ending, &attempt, &job.spec);
         let retry = &job.spec.retry;
@@ -484,6 +497,7 @@ impl State {
         let forbids_requeue = job.spec.batch().no_requeue
             && is_interrupted
             && attempt.started_at.is_some()
+            && !(attempt.stop == Some(StopReason::Preempted) && attempt.is_before_command())
             && attempt.stop != Some(StopReason::Requeue);
         let next = next.filter(|_| !is_fatal && !forbids_requeue);
         // A reinstated attempt was charged when it was given up.
@@ -647,7 +661,8 @@ fn next_retry(
         Some(StopReason::Preempted) if ending.reason != EndReason::Success => {
             // A recalled attempt never started, so it does not count as preempted.
             if let Some(started) = attempt.started_at.filter(|_| level >= RULES) {
-                task.preemptions += u32::from(attempt.lender.is_none());
+                task.preemptions +=
+                    u32::from(attempt.lender.is_none() && !attempt.is_before_command());
                 task.served = Millis(task.served.0 + end.since(started).0);
             }
             return Some(now);

@@ -84,8 +84,12 @@ impl State {
 
     /// Returns the jobs that have waited long enough for the workers that have their datasets.
     pub fn expired_data_waits(&self, now: Timestamp) -> impl Iterator<Item = JobId> {
-        let waits = self.indexes.data_waits.iter();
-        waits.take_while(move |(at, _)| now.since(*at) >= Job::DATA_WAIT).map(|(_, job)| *job)
+        self.data_waits().take_while(move |(end, _)| *end <= now).map(|(_, job)| job)
+    }
+
+    /// Returns the jobs that wait for the workers that have their datasets, each after the end of that wait, earliest first.
+    pub(crate) fn data_waits(&self) -> impl Iterator<Item = (Timestamp, JobId)> {
+        self.indexes.data_waits.iter().copied()
     }
 
     fn create_dataset(

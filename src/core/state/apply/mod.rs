@@ -20,6 +20,7 @@ mod remote;
 mod rules;
 mod secrets;
 mod sleep;
+mod stages;
 mod tokens;
 mod update;
 mod users;
@@ -84,6 +85,8 @@ impl State {
             Command::ReleasePart { attempt, worker, epoch } => {
                 self.release_part(attempt, worker, epoch)
             }
+            Command::SetStage { attempt, worker, stage } => self.set_stage(attempt, worker, stage),
+            Command::RecordDeletion { attempt, worker } => self.record_deletion(attempt, worker),
             Command::UpdateGpus { worker, epoch, gpus } => self.update_gpus(worker, epoch, gpus),
             Command::PlaceTask(placement) => self.place_task(placement),
             Command::SilenceWorker { worker, epoch } => self.mark_unreachable(worker, epoch),

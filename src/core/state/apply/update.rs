@@ -86,7 +86,7 @@ impl State {
             let Some(attempt) = row.attempt().filter(|attempt| attempt.stop.is_none()) else {
                 continue;
             };
-            let elapsed = attempt.started_at.map_or(Millis(0), |at| self.now().since(at));
+            let elapsed = attempt.command_start().map_or(Millis(0), |at| self.now().since(at));
             if job.spec.time_limit.is_some_and(|old| old <= elapsed) {
                 // One task that has timed out must not prevent a change for the rest of its array.
                 if job.spec.tasks() == 1 {
@@ -110,7 +110,9 @@ impl State {
         attempt: &Attempt,
         limit: Option<Millis>,
     ) -> Result<(), Rejection> {
-        let start = attempt.started_at.unwrap_or(self.now());
+        let start = attempt.command_start().unwrap_or(self.now());
+        let counts_grace = self.counters.feature_level >= crate::level::STAGES_LEVEL;
+        let grace = if counts_grace { job.spec.stop.grace } else { Millis(0) };
         for id in attempt.parts.iter().filter(|part| part.is_live()).map(|part| part.slice.worker) {
             let worker =
                 self.workers.get(&id).expect("a live part's worker is registered").name.clone();
@@ -120,7 +122,7 @@ impl State {
             let Some((_, from)) = self.rules().reserved_from(id, &job.user, self.now()) else {
                 continue;
             };
-            let max = from.since(start);
+            let max = from.since(start + grace);
             let ends_in_time = |limit: Option<Millis>| limit.is_some_and(|limit| limit <= max);
             if ends_in_time(job.spec.time_limit) && !ends_in_time(limit) {
                 return Err(Conflict::ReservationAhead { task, worker, max }.into());

@@ -114,6 +114,16 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
             let (worker, epoch) = part(&mut words, state, attempt);
             Command::ReleasePart { attempt, worker, epoch }
         }
+        "stage" => {
+            let stage =
+                crate::model::AttemptStage::from_name(&words.parse::<String>()).expect("a stage");
+            let attempt = words.parse();
+            Command::SetStage { attempt, worker: part(&mut words, state, attempt).0, stage }
+        }
+        "deleted" => {
+            let attempt = words.parse();
+            Command::RecordDeletion { attempt, worker: part(&mut words, state, attempt).0 }
+        }
         "end" => {
             let attempt = words.parse();
             let (worker, epoch) = part(&mut words, state, attempt);

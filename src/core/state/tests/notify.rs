@@ -146,6 +146,20 @@ fn each_time_limit_gets_one_warning() {
 }
 
 #[test]
+fn no_time_limit_warning_is_due_before_or_after_the_command() {
+    let due = |world: &World| world.state.due_time_limit_warnings(world.now).count();
+    let mut world = cluster();
+    run(&mut world, "level 21; job j limit 100s notify time-limit; place 1.0 on a; start 1.0.1");
+    let steps =
+        ["stage setup 1.0.1; +1h", "stage command 1.0.1; +89s", "+1s", "stage upload 1.0.1"];
+    let counts = steps.map(|step| {
+        run(&mut world, step);
+        due(&world)
+    });
+    assert_eq!(counts, [0, 0, 1, 0]);
+}
+
+#[test]
 fn admins_get_one_alert_for_each_failure() {
     let mut world = cluster();
     let admins = ["root@elsewhere.org".into()].into();

@@ -12,8 +12,10 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::manifest::Location;
-use crate::attempt_dir::{self, AttemptDir, DataDir, KEEP, allow_traversal, create_private};
-use crate::staging::plan::{CHECKPOINTS, Directories, Plan};
+use crate::attempt_dir::{
+    self, AttemptDir, CHECKPOINTS, DataDir, KEEP, allow_traversal, create_private,
+};
+use crate::staging::plan::{Directories, Plan};
 use drigs_core::model::{Millis, TaskId};
 
 /// A directory that every machine has, and every worker can write to.

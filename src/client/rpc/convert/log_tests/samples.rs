@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use uuid::Uuid;
 
 use drigs_core::model::{
-    Array, AttemptId, Backend, BlobChange, BlobCommit, BlobHash, BlobKind, Bytes, Capabilities,
-    Checkpoint, ComputeCapability, Container, Dependency, DependencyKind, Distribution, EndReason,
-    Ending, Epoch, Files, Gpu, GpuGrant, GpuHealth, GpuRequest, GpuUuid, Grant, IdempotencyKey,
-    Input, JobId, JobSpec, Launcher, Layout, LostAfter, MilliCpus, Millis, Notice, Placement,
-    Policy, Pull, Queue, QueueName, Remote, Request, Reservation, Retry, RetryCause, Role,
-    RuleChange, SecretChange, SecretId, Service, Setting, Slice, Stop, Tail, TaskId, Timestamp,
-    TokenChange, TokenHash, TreeRef, UserName, UserRule, WorkerId, WorkerName,
+    Array, AttemptId, AttemptStage, Backend, BlobChange, BlobCommit, BlobHash, BlobKind, Bytes,
+    Capabilities, Checkpoint, ComputeCapability, Container, Dependency, DependencyKind,
+    Distribution, EndReason, Ending, Epoch, Files, Gpu, GpuGrant, GpuHealth, GpuRequest, GpuUuid,
+    Grant, IdempotencyKey, Input, JobId, JobSpec, Launcher, Layout, LostAfter, MilliCpus, Millis,
+    Notice, Placement, Policy, Pull, Queue, QueueName, Remote, Request, Reservation, Retry,
+    RetryCause, Role, RuleChange, SecretChange, SecretId, Service, Setting, Slice, Stop, Tail,
+    TaskId, Timestamp, TokenChange, TokenHash, TreeRef, UserName, UserRule, WorkerId, WorkerName,
 };
 use drigs_core::state::{Command, RegisterWorker, SubmitJob, Target};
 
@@ -103,6 +103,8 @@ pub(super) fn samples() -> Vec<(&'static str, Command)> {
         ("reconnect_worker", Command::ReconnectWorker { worker, epoch }),
         ("give_up_attempt", Command::GiveUpAttempt { attempt, worker }),
         ("release_part", Command::ReleasePart { attempt, worker, epoch }),
+        ("set_stage", Command::SetStage { attempt, worker, stage: AttemptStage::Setup }),
+        ("record_deletion", Command::RecordDeletion { attempt, worker }),
         ("drop_run_lease", Command::DropRunLease { attempt, worker }),
         ("record_warning", Command::RecordWarning { attempt, worker, text: "no venv".into() }),
         (
@@ -426,6 +428,8 @@ pub(super) fn name_of(command: &Command) -> &'static str {
         Command::SilenceWorker { .. } => "silence_worker",
         Command::ReconnectWorker { .. } => "reconnect_worker",
         Command::ReleasePart { .. } => "release_part",
+        Command::SetStage { .. } => "set_stage",
+        Command::RecordDeletion { .. } => "record_deletion",
         Command::DropRunLease { .. } => "drop_run_lease",
         Command::RecordWarning { .. } => "record_warning",
         Command::GiveUpAttempt { .. } => "give_up_attempt",
