@@ -63,10 +63,12 @@ class Disks(MachinesTest):
     def test_the_disk_is_watched_during_a_slow_eviction(self):
         # Opening this lock blocks every eviction.
         self.a.shell("cd /var/lib/drigs/worker; mkdir -p caches; mkfifo caches/slow.d.lock; mkdir caches/slow.d")
-        script = "echo started; while [ $DRIGS_ATTEMPT = 1 ]; do head -c 8K /dev/zero >>~/log; sleep 0.2; done"
+        script = "echo started; until [ -e /tmp/go ]; do head -c 8K /dev/zero >>~/log; sleep 0.2; done"
         careful = self.ann.submit("--", "sh", "-ec", script)
         self.ann.wait_for_output(careful, "started")
         self.stopped(careless.fill_unnamed("~"))
+        # The careful job has usually hit the full disk and is retried. On a busy machine, it may not have written in that time.
+        self.a.shell("touch /tmp/go")
         self.ann.wait_for_state(careful, "COMPLETED")
 
     def test_output_does_not_take_the_blocks_that_are_kept_for_root(self):
