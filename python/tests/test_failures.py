@@ -120,7 +120,7 @@ class Failures(unittest.TestCase):
             lines = drigs.Client(fake.url, patience=0).logs("7", follow=True)
             self.assertEqual(list(lines), ["one", "two"])
         asked = [request.target for request in fake.requests if "logs" in request.target]
-        self.assertEqual(asked, ["/v1/jobs/7/logs?follow=true", "/v1/jobs/7/logs?attempt=2&follow=true"])
+        self.assertEqual(asked, ["/v1/jobs/7/logs?attempt=1&follow=true", "/v1/jobs/7/logs?attempt=2&follow=true"])
 
     @unittest.skipUnless(shutil.which("openssl"), "needs openssl")
     def test_encrypted_controllers_are_known_by_their_authority(self) -> None:
