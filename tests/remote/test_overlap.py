@@ -201,6 +201,15 @@ class GivingWay(OverlapTest):
         wait_for("the preemption", lambda: self.status(preemptible) == "QUEUED")
         self.assertEqual([self.status(it) for it in (ending, staying)], ["RUNNING"] * 2)
 
+    def test_a_reservation_says_that_a_job_in_its_setup_gives_way(self):
+        self.worker = self.add_worker("--gpus", "simulated:1xT4", has_tools=False)
+        late = self.submit("-t", "2h", "--setup", until_exists("never"), "--", "true")
+        self.wait_for_explanation(late, "begins after its setup")
+        flags = ["--workers", self.worker.name, "--users", "bob", "--from", "now+1h", "--for", "1h"]
+        said = self.cluster.drigs("reservation", "create", "setup", *flags, token=self.cluster.secret)
+        self.assertIn(f"job {late} of ann has 1 task in the way; it gives way", said.stderr)
+        wait_for("the preemption", lambda: self.status(late) == "QUEUED")
+
 
 class Preparations(OverlapTest):
     def dataset(self, command):

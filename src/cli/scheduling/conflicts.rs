@@ -4,7 +4,7 @@ use futures::TryStreamExt as _;
 
 use crate::{Failure, Session, context::pages};
 use drigs_client::api::{JobFilter, TaskFilter, TaskView};
-use drigs_core::model::{Reservation, TaskState, counted};
+use drigs_core::model::{AttemptStage, Reservation, TaskState, counted};
 
 const PAGE_SIZE: u32 = 1000;
 const PLACED: [TaskState; 3] = [TaskState::Scheduled, TaskState::Running, TaskState::Recovering];
@@ -45,9 +45,16 @@ pub async fn find(
         if tasks.is_empty() {
             continue;
         }
-        let outcome = match api.job(id, consistency).await?.spec.preemptible {
-            true => String::from("it is preemptible, so it is stopped in time"),
-            false => format!("it keeps running, unless you run `drigs requeue {id}`"),
+        let spec = api.job(id, consistency).await?.spec;
+        let is_before_command = |task: &TaskView| {
+            task.stage.as_deref().is_none_or(|it| it == AttemptStage::Setup.as_str())
+        };
+        let outcome = if spec.preemptible {
+            String::from("it is preemptible, so it is stopped in time")
+        } else if spec.has_lead_time() && tasks.iter().any(is_before_command) {
+            String::from("it gives way if its command begins too late, and otherwise keeps running")
+        } else {
+            format!("it keeps running, unless you run `drigs requeue {id}`")
         };
         let count = counted(tasks.len(), "task");
         let line = format!("job {id} of {user} has {count} in the way; {outcome}");
