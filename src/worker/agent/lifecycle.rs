@@ -197,7 +197,7 @@ impl Stage {
         }
     }
 
-    /// Returns how far the processes have got, while there may be any.
+    /// Returns the current step of an executing attempt, and `None` in any other stage.
     pub fn step(&self) -> Option<Step> {
         if let Stage::Executing { step, .. } = self { Some(*step) } else { None }
     }

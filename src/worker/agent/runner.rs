@@ -277,7 +277,7 @@ impl Runner {
         self.attempts.select(|it| it.step() == Some(Step::Setup))
     }
 
-    /// Notices the setups that have ended.
+    /// Advances the state machine of each attempt whose setup has ended.
     pub fn check_setups(&mut self) {
         for attempt in self.in_setup() {
             self.read_step(attempt);

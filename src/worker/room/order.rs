@@ -37,7 +37,7 @@ pub struct Item<K> {
 
 #[derive(Clone, Copy, Debug)]
 pub struct Need {
-    /// Nothing is deleted unless this much can be freed.
+    /// The required amount. If less can be freed, nothing is deleted.
     pub least: u64,
     /// How much to free if possible. No only copy is deleted for the part above `least`.
     pub wanted: u64,

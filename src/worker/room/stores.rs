@@ -35,7 +35,7 @@ pub enum Key {
     Attempt(Archived),
 }
 
-/// Returns everything that could be deleted, at least up to the cost `up_to`.
+/// Lists the data that no running job uses. Items that cost more than `up_to` may be left out.
 pub fn all(dir: &DataDir, resource: Resource, up_to: Cost) -> Vec<Item<Key>> {
     let mut items = chunks(dir, resource);
     let entries = [Kind::Users, Kind::Datasets, Kind::Images].map(|it| cache::list(dir, it));
