@@ -34,7 +34,7 @@
 /// - 20: a job avoids the GPUs that its packages cannot use, and the workers on which its tasks fail quickly. GPUs can be withheld.
 ///   Reserved GPUs are lent to other jobs. An attempt releases its GPUs before its upload, and workers prepare the next jobs.
 /// - 21: the stage of a running attempt. An attempt can give way before its command, a cancelled task never completes, and a worker's
-///   early deletion of files is an event.
+///   early deletion of files is an event. A task that finds no disk space tries each worker, and then waits.
 pub const FEATURE_LEVEL: u32 = 21;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log

@@ -7,27 +7,27 @@ pub mod account {
 }
 
 pub mod attempt_dir {
-    pub use drigs_worker::attempt_dir::{
+    pub use drigs_worker::data::attempt_dir::{
         AttemptDir, Claim, DataDir, Ended, Exit, Found, FoundState, Held, Hooks, Intent, JobFiles,
         JobStdio, Launch, Portion, Prepared, Rank, RankEnd, Retention, SocketPath, Status,
         StopCause, Stopped, Tree, Unsynced, create_private, is_full, prune, scan, write_line,
     };
 
     deprecated_aliases! {
-        drigs_worker::attempt_dir::JobFiles as Brought,
+        drigs_worker::data::attempt_dir::JobFiles as Brought,
     }
 }
 
 pub mod cgroup {
-    pub use drigs_worker::cgroup::{
-        CgroupHandle, Group, Groups, Kind, NVIDIA_MAJOR, ParentCgroup, Support, candidate_parents,
-        clear, drop_ambient_capabilities, probe,
+    pub use drigs_worker::agent::cgroups::{Groups, Support, candidate_parents, clear, probe};
+    pub use drigs_worker::system::cgroup::{
+        CgroupHandle, Group, Kind, NVIDIA_MAJOR, ParentCgroup, drop_ambient_capabilities,
     };
 
     deprecated_aliases! {
-        drigs_worker::cgroup::CgroupHandle as Door,
-        drigs_worker::cgroup::ParentCgroup as Place,
-        drigs_worker::cgroup::candidate_parents as places,
+        drigs_worker::system::cgroup::CgroupHandle as Door,
+        drigs_worker::system::cgroup::ParentCgroup as Place,
+        drigs_worker::agent::cgroups::candidate_parents as places,
     }
 }
 
@@ -36,42 +36,44 @@ pub mod clock {
 }
 
 pub mod contact {
-    pub use drigs_worker::connection::contact::{Contact, last_contact, last_renewal};
+    pub use drigs_worker::data::contact::{Contact, last_contact, last_renewal};
 }
 
 pub mod credential {
-    pub use drigs_worker::connection::credential::Credential;
+    pub use drigs_worker::agent::connection::credential::Credential;
 }
 
 pub mod driver {
-    pub use drigs_worker::driver::{Limits, Work};
+    pub use drigs_worker::agent::driver::{Limits, Work};
 
     pub mod checkpoints {
-        pub use drigs_worker::driver::checkpoints::{Checkpoints, RESTORE};
+        pub use drigs_worker::data::settings::checkpoints::{Checkpoints, RESTORE};
     }
 
     pub mod docker {
-        pub use drigs_worker::driver::docker::{
-            Cause, Complaint, Contained, Docker, Monitor, REFUSED, RunFailure, complaint,
+        pub use drigs_worker::agent::driver::docker::{Docker, Monitor};
+        pub use drigs_worker::system::docker::{
+            Cause, Complaint, Contained, REFUSED, RunFailure, complaint,
         };
     }
 
     pub mod gang {
-        pub use drigs_worker::driver::gang::{Gang, Start, obstacle, split_launcher};
+        pub use drigs_worker::agent::driver::gang::{Gang, Start, obstacle};
+        pub use drigs_worker::data::settings::command::split_launcher;
     }
 
     pub mod gpu_env {
-        pub use drigs_worker::driver::gpu_env::{GpuIds, Visibility, uuid_list, variables};
+        pub use drigs_worker::agent::driver::gpu_env::{GpuIds, Visibility, variables};
+        pub use drigs_worker::system::env::uuid_list;
     }
 
     pub mod native {
-        pub use drigs_worker::driver::native::{
-            DEFAULT_UMASK, is_inherited, launch, launch_in_container,
-        };
+        pub use drigs_worker::agent::driver::native::{is_inherited, launch, launch_in_container};
+        pub use drigs_worker::data::settings::command::DEFAULT_UMASK;
     }
 
     pub mod steps {
-        pub use drigs_worker::driver::steps::{
+        pub use drigs_worker::data::settings::steps::{
             CA, CLIENT, CONNECTION, CONTROLLERS, PROGRAM, PROXY, ProgramFile, RuntimeDir,
             StepSettings, StepSetup, TLS_CA, TMP, TOKEN,
         };
@@ -79,36 +81,39 @@ pub mod driver {
 }
 
 pub mod gpu {
-    pub use drigs_worker::gpu::{GpuSnapshot, Gpus, Inventory, ReportedGpus};
+    pub use drigs_worker::agent::gpu::{Gpus, Inventory, ReportedGpus};
+    pub use drigs_worker::system::gpu::GpuSnapshot;
 
     pub mod guard {
-        pub use drigs_worker::gpu::guard::{Guard, Mode, Reading, Tenant, User, Verdict, limit};
+        pub use drigs_worker::agent::gpu::guard::{
+            Guard, Mode, Reading, Tenant, User, Verdict, limit,
+        };
     }
 
     pub mod nvml {
-        pub use drigs_worker::gpu::nvml::{
+        pub use drigs_worker::system::gpu::nvml::{
             DRIVER_TIMEOUT, ForeignProcess, Holder, Owner, Trace, Watcher, foreign_processes,
             has_failed, run_if_asked,
         };
 
         deprecated_aliases! {
-            drigs_worker::gpu::nvml::DRIVER_TIMEOUT as SILENT,
-            drigs_worker::gpu::nvml::ForeignProcess as Stranger,
-            drigs_worker::gpu::nvml::foreign_processes as strangers,
+            drigs_worker::system::gpu::nvml::DRIVER_TIMEOUT as SILENT,
+            drigs_worker::system::gpu::nvml::ForeignProcess as Stranger,
+            drigs_worker::system::gpu::nvml::foreign_processes as strangers,
         }
     }
 
     deprecated_aliases! {
-        drigs_worker::gpu::GpuSnapshot as Sight,
-        drigs_worker::gpu::ReportedGpus as Told,
+        drigs_worker::system::gpu::GpuSnapshot as Sight,
+        drigs_worker::agent::gpu::ReportedGpus as Told,
     }
 }
 
 pub mod identity {
-    pub use drigs_worker::connection::identity::{Identity, IdentityConflict};
+    pub use drigs_worker::agent::connection::identity::{Identity, IdentityConflict};
 
     deprecated_aliases! {
-        drigs_worker::connection::identity::IdentityConflict as Unclear,
+        drigs_worker::agent::connection::identity::IdentityConflict as Unclear,
     }
 }
 
@@ -117,7 +122,7 @@ pub mod launcher {
 }
 
 pub mod link {
-    pub use drigs_worker::connection::link::{ControllerPicker, Joined, Link, SessionEnd};
+    pub use drigs_worker::agent::connection::link::{ControllerPicker, Joined, Link, SessionEnd};
 }
 
 pub mod process {
@@ -125,25 +130,28 @@ pub mod process {
 }
 
 pub mod reconcile {
-    pub use drigs_worker::agent::reconcile::{Action, Capacity, Local, StopCause, reconcile};
+    pub use drigs_worker::agent::attempts::reconcile::{
+        Action, Capacity, Local, StopCause, reconcile,
+    };
 }
 
 pub mod shim {
     pub use drigs_worker::shim::{NAME, run};
 
     pub mod output {
-        pub use drigs_worker::shim::output::{Chunk, Output, read, read_of, read_with_head};
+        pub use drigs_worker::data::output::{Chunk, read, read_of, read_with_head};
+        pub use drigs_worker::shim::output::Output;
     }
 
     pub mod times {
-        pub use drigs_worker::shim::times::{Times, of};
+        pub use drigs_worker::data::output::times::{Times, of};
     }
 }
 
 pub mod supervisor {
-    pub use drigs_worker::supervisor::{Error, Event, Events, Supervisor};
+    pub use drigs_worker::agent::supervisor::{Error, Event, Events, Supervisor};
 }
 
 pub mod symptom {
-    pub use drigs_worker::output::symptom::{Finding, Symptom, find};
+    pub use drigs_worker::data::symptom::{Finding, Symptom, find};
 }

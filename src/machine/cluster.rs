@@ -18,7 +18,7 @@ use drigs_client::rpc::{
     secret,
     tls::Tls,
 };
-use drigs_worker::connection::credential::Credential;
+use drigs_worker::agent::connection::credential::Credential;
 
 /// Clients that use the cluster secret on a candidate, and otherwise the worker's token.
 #[derive(Clone)]

@@ -17,7 +17,7 @@ use crate::{
     service::Service,
 };
 use drigs_core::model::PackageManager;
-use drigs_worker::project::programs;
+use drigs_worker::system::programs;
 
 #[derive(Serialize, Deserialize)]
 pub struct Launch {

@@ -13,7 +13,7 @@ use crate::{
 };
 use drigs_client::api::machines::{FreshIds, KnownLineage, MachineOrders};
 use drigs_core::model::{AttemptId, Problem, ProblemKind};
-use drigs_worker::connection::identity::Identity;
+use drigs_worker::agent::connection::identity::Identity;
 
 /// The file in a directory of `set-aside` that says what is there.
 const NOTE: &str = "README";

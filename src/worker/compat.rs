@@ -2,8 +2,10 @@
 
 use std::io;
 
-use crate::gpu::guard::{Reading, Tenant, Verdict};
-use crate::{attempt_dir, cgroup, gpu, shim, system::clock::BootTime};
+use crate::agent::gpu;
+use crate::agent::gpu::guard::{Reading, Tenant, Verdict};
+use crate::data::{attempt_dir, output};
+use crate::system::{cgroup, clock::BootTime};
 use drigs_core::model::{AttemptId, Ending, Gpu, Millis};
 
 drigs_core::deprecated_methods! {
@@ -18,5 +20,5 @@ drigs_core::deprecated_methods! {
         fn look(self: &mut Self, tenants: &[Tenant], readings: &[Reading]) -> Vec<(AttemptId, Verdict)> = check;
     }
     impl gpu::guard::Tenant { fn is_robbed(self: &Self, reading: &Reading) -> bool = is_starved; }
-    impl shim::times::Times { fn look(self: &mut Self, now: BootTime, end: u64, grown_at: BootTime) = record; }
+    impl output::times::Times { fn look(self: &mut Self, now: BootTime, end: u64, grown_at: BootTime) = record; }
 }

@@ -261,6 +261,16 @@ class Accounts(DatasetTest):
         self.assertEqual(self.got(self.read("next")), ["next"])
         self.cluster.drigs("cp", f"{unsaved}:model.pt", "model.pt")
 
+    def test_a_job_waits_for_room_and_does_not_evict_its_own_datasets(self):
+        for name in ("left", "right"):
+            (self.dir / name).write_bytes(os.urandom(1 << 20) * 48)
+            self.create(name, name)
+        self.addCleanup((filler := leave_free(self, 56 << 20)).unlink, missing_ok=True)
+        job = self.cluster.submit("--dataset", "left", "--dataset", "right", *sh("true"))
+        wait_for(lambda: self.explain(job), lambda: re.search("waits for disk space.*ann/right@1", self.explain(job)))
+        filler.unlink()
+        self.finish(job)
+
     def test_a_full_disk_leaves_no_part_of_a_dataset(self):
         (self.dir / "rows").write_text("stored")
         (self.dir / "large").write_bytes(os.urandom(1 << 20) * 8)

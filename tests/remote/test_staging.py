@@ -53,6 +53,11 @@ class Artifacts(StagingTest):
         wait_for("the size limit to be enforced", lambda: not stored.exists())
         for job in jobs:
             self.assertTrue((worker.data / f"finished/{job}.0.1/files/big").exists())
+        self.cluster.drigs("storage", "delete", jobs[0])
+        for text in (self.explain(jobs[0]), self.cluster.drigs("inspect", jobs[0], "-o", "json").stdout):
+            self.assertIn("the job's files were deleted", text)
+            self.assertNotIn("remain on worker", text)
+        self.assertIn("remain on worker", self.explain(jobs[1]))
 
     def test_a_full_store_fails_only_a_job_with_artifacts(self):
         token = self.cluster.token("ann")

@@ -12,7 +12,7 @@ use drigs_core::model::{Dependencies, JobUpdate, Layout, Millis, QueueName, Reso
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
 #[command(next_help_heading = "Settings of any unfinished job")]
 pub struct UpdateDraft {
-    /// Time limit, counted from the start of each attempt: 90s, 30m, 4h, 2d or `none` (default unit: minutes)
+    /// Time limit, counted from the start of the command: 90s, 30m, 4h, 2d or `none` (default unit: minutes)
     #[arg(short = 't', long = "time", value_name = "TIME", allow_hyphen_values = true)]
     pub time_limit: Option<String>,
     /// Priority, 0 to 1000000; higher runs first

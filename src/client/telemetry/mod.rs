@@ -57,12 +57,32 @@ fn with_crate_targets(filter: &str) -> String {
         ("core", &["model", "replay", "scheduler", "state"]),
         ("worker", &["worker", "doctor"]),
     ];
+    /// The paths that releases had for the worker's modules, and today's.
+    const WORKER_MODULES: [(&str, &str); 14] = [
+        ("attempt_dir", "data::attempt_dir"),
+        ("cgroup", "agent::cgroups"),
+        ("cleanup", "agent"),
+        ("connection", "agent::connection"),
+        ("driver", "agent::driver"),
+        ("gpu::nvml", "system::gpu::nvml"),
+        ("gpu", "agent::gpu"),
+        ("metrics", "agent::metrics"),
+        ("output", "agent"),
+        ("pressure", "agent::pressure"),
+        ("project", "data"),
+        ("staging", "agent::staging"),
+        ("stream", "agent::stream"),
+        ("supervisor", "agent::supervisor"),
+    ];
     let mut filter = filter.to_owned();
     for (name, modules) in CRATES {
         for module in modules {
             let below = if *module == name { String::new() } else { format!("::{module}") };
             filter = filter.replace(&format!("drigs::{module}"), &format!("drigs_{name}{below}"));
         }
+    }
+    for (old, new) in WORKER_MODULES {
+        filter = filter.replace(&format!("drigs_worker::{old}"), &format!("drigs_worker::{new}"));
     }
     filter
 }
@@ -112,7 +132,7 @@ mod tests {
             with_crate_targets(
                 "drigs=warn,drigs::worker::staging=debug,drigs::raft=trace,drigs::role=info"
             ),
-            "drigs=warn,drigs_worker::staging=debug,drigs_controller::raft=trace,drigs::role=info"
+            "drigs=warn,drigs_worker::agent::staging=debug,drigs_controller::raft=trace,drigs::role=info"
         );
     }
 

@@ -52,6 +52,7 @@ pub fn scheduler_view(state: &State, term: Option<&Term>, now: Timestamp) -> Vie
 pub fn job(state: &State, reasons: &Reasons, id: JobId, job: &Job) -> JobView {
     let counts = state.counts(id, job, reasons.now());
     let mut view = job_row(id, job, counts);
+    view.ended = job.first_failure.as_ref().map(|it| current_ending(state, id, &it.ending));
     if matches!(view.status, TaskState::Pending | TaskState::Queued | TaskState::Recovering) {
         view.reason = reasons.of(id);
     }
@@ -124,6 +125,22 @@ pub fn task_counts(counts: TaskCounts) -> TaskCountsView {
     }
 }
 
+/// Removes from `text` the worker's advice on where the job's files are, if their owner has deleted them since.
+pub fn correct_file_advice(state: &State, job: JobId, text: &mut String) {
+    if u32::try_from(job.0).is_ok_and(|it| state.counters.deleted_jobs.contains(it))
+        && let Some(start) = text.find(Ending::FILES_REMAIN)
+    {
+        let end = text[start..].find("; ").map_or(text.len(), |length| start + length);
+        text.replace_range(start..end, "the job's files were deleted");
+    }
+}
+
+fn current_ending(state: &State, job: JobId, stored: &Ending) -> EndingView {
+    let mut view = ending(stored);
+    view.message.iter_mut().for_each(|it| correct_file_advice(state, job, it));
+    view
+}
+
 fn ending(ending: &Ending) -> EndingView {
     EndingView {
         reason: ending.reason.to_string(),
@@ -161,7 +178,7 @@ pub fn task(state: &State, id: TaskId, task: &Task) -> TaskView {
             TaskStatus::Queued { .. } | TaskStatus::Active(_) => None,
         },
         stopping: attempt.is_some_and(|attempt| attempt.stop.is_some()) && last.is_none(),
-        ended: last.map(ending),
+        ended: last.map(|it| current_ending(state, id.job, it)),
         parameters: Default::default(),
         results: attempt.filter(|_| last.is_some()).and_then(Attempt::results).cloned(),
         stage: task.attempt().and_then(Attempt::stage).map(|it| it.to_string()),

@@ -152,7 +152,7 @@ pub(crate) fn unpausable_commands(
 }
 
 /// Returns the commands for a worker's [`releasable`](drigs_client::rpc::session::Report::releasable) attempts.
-pub(crate) fn release_commands(
+pub fn release_commands(
     state: &State,
     worker: WorkerId,
     releasable: &[(AttemptId, Millis)],

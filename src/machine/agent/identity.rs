@@ -10,7 +10,7 @@ use crate::{
     records::{Endpoint, Settings},
 };
 use drigs_client::spawn_blocking;
-use drigs_worker::connection::identity::Identity;
+use drigs_worker::agent::connection::identity::Identity;
 
 /// Time after which a machine that still counts as online has reported since this agent started.
 const WATCH_PERIOD: Duration = Duration::from_secs(25);

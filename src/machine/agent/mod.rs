@@ -37,7 +37,7 @@ use drigs_client::api::machines::{
 };
 use drigs_core::level::FEATURE_LEVEL;
 use drigs_core::model::{Collect as _, Contender, Problem, ProblemKind};
-use drigs_worker::connection::identity::PINNED;
+use drigs_worker::agent::connection::identity::PINNED;
 
 struct Agent {
     layout: Layout,

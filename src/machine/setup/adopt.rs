@@ -30,7 +30,7 @@ use drigs_client::rpc::{
     tls::Tls,
 };
 use drigs_core::model::{Collect as _, text};
-use drigs_worker::connection::identity::Identity;
+use drigs_worker::agent::connection::identity::Identity;
 
 pub struct Installation {
     dir: PathBuf,

@@ -20,7 +20,7 @@ use drigs_client::rpc::{
     dialer::Dialer, join_line::JoinLine, machines::MachineClient, pinned_ca::fingerprint, tls::Tls,
 };
 use drigs_core::model::TokenHash;
-use drigs_worker::{connection::credential::Credential, system::clock::wall_clock};
+use drigs_worker::{agent::connection::credential::Credential, system::clock::wall_clock};
 
 const INVITE: &str = "an admin's `drigs cluster invite` prints a new line";
 

@@ -12,13 +12,9 @@ use crate::{
     note,
     records::{Endpoint, Env, Settings},
 };
-use drigs_worker::{
-    connection::identity::Identity,
-    system::{
-        clock::boot_id,
-        machine::{host_name, interface_with, outer_address},
-    },
-};
+use drigs_worker::agent::connection::identity::Identity;
+use drigs_worker::system::clock::boot_id;
+use drigs_worker::system::machine::{host_name, interface_with, outer_address};
 
 pub fn check_variables(args: &MachineArgs, daemons: &clap::Command) -> anyhow::Result<()> {
     for (daemon, variables) in [("worker", &args.worker_env), ("controller", &args.controller_env)]

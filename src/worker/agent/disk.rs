@@ -6,8 +6,8 @@ use tokio::{sync::watch, task::JoinHandle, time};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
-use crate::attempt_dir::{DataDir, is_full};
-use crate::room;
+use crate::data::attempt_dir::{DataDir, is_full};
+use crate::data::room;
 use drigs_client::spawn_blocking;
 
 /// The result of the latest check, with the cause of a failure.

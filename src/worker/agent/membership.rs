@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use tracing::warn;
 
-use crate::connection::identity::{Identity, PINNED};
+use super::connection::identity::{Identity, PINNED};
 use drigs_core::model::lineage::{Relation, relation};
 use drigs_core::model::{AssignmentStamp, RenewalGrant};
 

@@ -3,30 +3,26 @@
 
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod attempts;
-mod batch;
-mod cleanup;
+pub mod cgroups;
+pub(crate) mod config;
+pub mod connection;
 mod disk;
+pub mod driver;
+pub mod gpu;
 mod health;
 mod launch;
-#[deny(clippy::disallowed_methods, clippy::disallowed_types)]
-pub mod lifecycle;
+mod logs;
 mod membership;
-mod peers;
-mod preparations;
-#[deny(clippy::disallowed_methods, clippy::disallowed_types)]
-pub mod reconcile;
-mod removals;
+mod metrics;
+mod pressure;
 mod renewal;
 mod runner;
-mod scratch;
-mod setup;
-mod shortages;
-mod starts;
+pub(crate) mod staging;
 mod startup;
-mod tails;
-mod termination;
-mod test_pauses;
-mod time_limits;
+pub(crate) mod stop_all;
+mod stream;
+pub mod supervisor;
+pub(crate) mod sweep;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -44,21 +40,17 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::{info, warn};
 use uuid::Uuid;
 
+use self::config::Config;
+use self::connection::credential::Credential;
+use self::connection::identity::Identity;
+use self::connection::link::{ControllerPicker, Joined, Link, SessionEnd};
+use self::gpu::ReportedGpus;
+use self::staging::{Connection, path_check};
+use self::stream::Listener;
+use self::supervisor::Supervisor;
 use self::{disk::Disk, membership::Membership, renewal::Renewal, runner::Runner};
-use crate::{
-    config::Config,
-    connection::{
-        credential::Credential,
-        identity::Identity,
-        link::{ControllerPicker, Joined, Link, SessionEnd},
-    },
-    gpu::{GpuSnapshot, ReportedGpus},
-    output::logs,
-    staging::{Connection, path_check},
-    stream::Listener,
-    supervisor::Supervisor,
-    system::clock::{self, BootTime},
-};
+use crate::system::clock::{self, BootTime};
+use crate::system::gpu::GpuSnapshot;
 use drigs_client::rpc::{
     dialer::Dialer,
     hub_client::Session,

@@ -8,15 +8,11 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
 
+use super::connection::identity::Identity;
 use super::disk::Disk;
-use crate::{
-    attempt_dir::DataDir,
-    connection::{
-        contact::{Contact, last_contact},
-        identity::Identity,
-    },
-    system::clock::BootTime,
-};
+use crate::data::attempt_dir::DataDir;
+use crate::data::contact::{Contact, last_contact};
+use crate::system::clock::BootTime;
 use drigs_client::{
     rpc::{dialer::Dialer, failover},
     spawn_blocking,

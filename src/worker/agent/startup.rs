@@ -4,12 +4,10 @@ use std::{path::PathBuf, sync::Arc};
 
 use tracing::warn;
 
-use crate::{
-    attempt_dir::{DataDir, Found, FoundState},
-    cgroup::{Group, Groups},
-    cleanup::orphans::{self, Proof},
-    connection::identity,
-};
+use super::{cgroups::Groups, connection::identity};
+use crate::data::attempt_dir::orphans::{self, Proof};
+use crate::data::attempt_dir::{DataDir, Found, FoundState};
+use crate::system::cgroup::Group;
 
 /// Ensures that no job is still running from the data directory `root`, before a worker with a new identity uses it.
 ///

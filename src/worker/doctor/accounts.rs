@@ -21,13 +21,9 @@ use super::{
     daemons::{Daemon, Role},
     system::DOCKER_SOCKET,
 };
-use crate::{
-    staging::user::switch_thread,
-    system::{
-        account::{Account, RunAs},
-        private_account::{self, CONTROLLER},
-    },
-};
+use crate::agent::staging::user::switch_thread;
+use crate::system::account::{Account, RunAs};
+use crate::system::private_account::{self, CONTROLLER};
 use drigs_core::model::Collect as _;
 
 const NAME: &str = "accounts";

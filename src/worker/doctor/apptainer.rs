@@ -3,7 +3,7 @@
 use std::{fs, io, path::Path};
 
 use super::Check;
-use crate::driver::apptainer::probe;
+use crate::agent::driver::apptainer::probe;
 use drigs_client::api::WorkerView;
 use drigs_core::model::Capabilities;
 

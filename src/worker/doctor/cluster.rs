@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use super::{Check, check::CONTROLLERS, local_worker};
-use crate::host_name;
+use crate::system::machine::host_name;
 use drigs_client::api::{Api, ApiError, ClusterView, Consistency, ErrorKind, WorkerView};
 use drigs_core::model::{Problem, ProblemKind};
 

@@ -3,13 +3,9 @@
 use std::{fs, io, path::Path};
 
 use super::{Check, blocking, smi};
-use crate::{
-    gpu::{
-        cuda::probe::{Depth, Probe, Verdict, judge},
-        nvml::snapshot::{Card, Unavailable, read_cards},
-    },
-    system::tool::on_path,
-};
+use crate::system::gpu::cuda::probe::{Depth, Probe, Verdict, judge};
+use crate::system::gpu::nvml::snapshot::{Card, Unavailable, read_cards};
+use crate::system::tool::on_path;
 use drigs_core::model::counted;
 
 const CUDA: &str = "cuda";

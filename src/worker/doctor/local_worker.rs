@@ -7,11 +7,9 @@ use std::{
 };
 
 use super::{Check, check::CONTROLLERS};
-use crate::{
-    attempt_dir::DataDir,
-    connection::{contact::last_contact, identity::Identity},
-    system::clock::{self, BootTime},
-};
+use crate::agent::connection::identity::Identity;
+use crate::data::{attempt_dir::DataDir, contact::last_contact};
+use crate::system::clock::{self, BootTime};
 use drigs_core::model::Millis;
 
 /// The data directories of a worker that was started here with its defaults, and of the packaged service.
@@ -60,7 +58,7 @@ fn check_dir(dir: &Path, now: BootTime) -> Option<Check> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{connection::contact::Contact, doctor::Status};
+    use crate::{data::contact::Contact, doctor::Status};
 
     #[test]
     fn a_joined_worker_is_judged_by_its_last_contact() {

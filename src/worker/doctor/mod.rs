@@ -39,7 +39,13 @@ async fn run(scope: Scope<'_>) -> Vec<Check> {
     let (mut checks, has_gpus) = gpu::checks().await;
     if let Some((api, user)) = scope.api.zip(scope.self_test) {
         checks.extend(
-            self_test::run(api, user, scope.name.unwrap_or_else(crate::host_name), has_gpus).await,
+            self_test::run(
+                api,
+                user,
+                scope.name.unwrap_or_else(crate::system::machine::host_name),
+                has_gpus,
+            )
+            .await,
         );
         return checks;
     }

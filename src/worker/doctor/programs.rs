@@ -3,7 +3,7 @@
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path};
 
 use super::{Check, tool_output};
-use crate::project::programs;
+use crate::system::programs;
 use drigs_client::api::WorkerView;
 use drigs_core::model::PackageManager;
 

@@ -6,13 +6,11 @@ use anyhow::{Context as _, ensure};
 use tokio::{process::Command, time::timeout};
 
 use super::{Check, test_jobs::TestJobs};
-use crate::{
-    cleanup::orphans::NONCE,
-    gpu::cuda::exercise::{
-        ARGUMENT, HOLD, LARGE, MAX_TIME, OBSERVE, Observed, PAUSE, PROGRAM, SMALL,
-    },
-    system::machine,
+use crate::system::env::NONCE;
+use crate::system::gpu::cuda::exercise::{
+    ARGUMENT, HOLD, LARGE, MAX_TIME, OBSERVE, Observed, PAUSE, PROGRAM, SMALL,
 };
+use crate::system::machine;
 use drigs_client::api::{Api, Consistency::Linearizable, GpuView, TaskView};
 use drigs_core::model::{CudaVersion, EndReason, Gpu, JobId, TaskState, UserName, counted};
 

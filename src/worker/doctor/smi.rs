@@ -5,7 +5,7 @@ use std::io;
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{Check, tool_output};
-use crate::gpu::nvml::snapshot::{Card, Part};
+use crate::system::gpu::nvml::snapshot::{Card, Part};
 use drigs_core::model::Collect as _;
 
 pub const NAME: &str = "nvidia-smi";

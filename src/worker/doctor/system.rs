@@ -3,7 +3,8 @@
 use std::{env, fs, path::Path};
 
 use super::{Check, service::Service, tool_output};
-use crate::{cgroup, driver::docker::Docker, system::logind};
+use crate::agent::{cgroups, driver::docker::Docker};
+use crate::system::logind;
 use drigs_client::api::WorkerView;
 use drigs_core::model::{Bytes, Isolation};
 
@@ -40,7 +41,7 @@ fn cgroups(worker: Option<&WorkerView>, service: Option<&Service>, has_gpus: boo
             "drigs-worker.service is running, but no controller reported which resource limits it enforces",
         )];
     }
-    let support = cgroup::probe();
+    let support = cgroups::probe();
     let mut checks =
         vec![isolation("a worker started from this shell", &support.confinement, USE_THE_UNIT)];
     checks.extend(has_gpus.then(|| match support.device_filter {

@@ -6,7 +6,7 @@ use anyhow::{Context as _, bail};
 use futures::TryStreamExt as _;
 use tokio::time::{Instant, sleep};
 
-use crate::gpu::cuda::exercise::LARGE;
+use crate::system::gpu::cuda::exercise::LARGE;
 use drigs_client::api::{
     Api, Consistency::Linearizable, JobAction, LogRequest, SubmitRequest, TargetRef, TaskFilter,
     TaskView, metrics::MetricsFilter, new_key,

@@ -6,9 +6,6 @@
 //! makes the launcher exit once its shims have exited. `start-with-secrets` is like `start`, and comes with the descriptor of a
 //! file that holds the job's secrets.
 
-pub(super) mod client;
-pub(super) mod descriptors;
-pub(super) mod pool;
 pub(crate) mod standby;
 
 use std::{
@@ -33,20 +30,17 @@ use rustix::{
     process::{Pid, WaitOptions, chdir, getuid, setsid, umask, wait},
 };
 
-use self::pool::{Membership, Pool};
-use crate::{
-    attempt_dir::DataDir,
-    shim,
-    system::{
-        clock::boot_id,
-        sys::{self, Fork, SingleThreaded},
-    },
-};
+use crate::data::attempt_dir::DataDir;
+use crate::shim;
+use crate::shim::pool::{Membership, Pool};
+use crate::system::clock::boot_id;
+use crate::system::descriptors;
+use crate::system::sys::{self, Fork, SingleThreaded};
 use drigs_client::telemetry::print_stderr;
 use drigs_core::model::AttemptId;
 
-const ARGUMENT: &str = "__launcher";
-const SOCKET: &str = "launcher.sock";
+pub(crate) const ARGUMENT: &str = "__launcher";
+pub(crate) const SOCKET: &str = "launcher.sock";
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -71,7 +65,7 @@ pub fn run_if_asked() {
 }
 
 /// Returns an id for this build of `program`, so that an upgraded agent can detect an outdated launcher.
-fn build_id(program: &Path) -> io::Result<String> {
+pub(crate) fn build_id(program: &Path) -> io::Result<String> {
     let file = fs::metadata(program)?;
     let version = env!("CARGO_PKG_VERSION");
     Ok(format!("{version}-{}-{}-{}.{}", file.dev(), file.ino(), file.mtime(), file.mtime_nsec()))

@@ -8,7 +8,7 @@ use std::{
 
 use serde::Deserialize;
 
-use crate::{driver::env::SHELL_PATH, system::sys::error_text};
+use crate::system::{env::SHELL_PATH, sys::error_text};
 use drigs_core::model::submit_context::{CONDA_PREFIX, VIRTUAL_ENV, Variables};
 
 /// A shell command that sources the activation scripts of conda packages and prints the resulting environment.

@@ -11,6 +11,7 @@ use rustix::{
     thread::set_name,
 };
 
+use super::pool::Membership;
 use super::{
     hook,
     inbox::Inbox,
@@ -19,18 +20,12 @@ use super::{
     supervise::{Context, Shim},
     watchdog::Watchdog,
 };
-use crate::{
-    attempt_dir::{Claim, DataDir, Launch, StopCause, Stopped},
-    cleanup::orphans::SHIM_NAME,
-    driver::secrets::SecretEnv,
-    launcher::pool::Membership,
-    shim::control::notify_agent,
-    system::{
-        clock::BootTime,
-        process::Process,
-        sys::{self, SingleThreaded},
-    },
-};
+use crate::data::attempt_dir::{Claim, DataDir, Launch, StopCause, Stopped};
+use crate::data::control::notify_agent;
+use crate::data::secrets::SecretEnv;
+use crate::system::clock::BootTime;
+use crate::system::process::{Process, SHIM_NAME};
+use crate::system::sys::{self, SingleThreaded};
 use drigs_core::model::{AttemptId, submit_context::Variables};
 
 /// The signals that are ignored by the launcher, the parent process of all watchdogs. Ignoring SIGCHLD makes the kernel reap them.

@@ -5,14 +5,10 @@ use std::collections::BTreeSet;
 use rustix::process::Signal;
 
 use super::scope::Scope;
-use crate::{
-    cgroup::Group,
-    system::{
-        clock::BootTime,
-        process::{Process, Stat},
-        sys,
-    },
-};
+use crate::system::cgroup::Group;
+use crate::system::clock::BootTime;
+use crate::system::process::{Process, Stat};
+use crate::system::sys;
 use drigs_core::model::Collect as _;
 
 #[derive(Debug, Default)]

@@ -9,10 +9,8 @@ use super::{
     scope::Scope,
     stop_signal::{self, Delivery},
 };
-use crate::{
-    attempt_dir::{AttemptDir, Launch},
-    system::{clock::BootTime, process::Process},
-};
+use crate::data::attempt_dir::{AttemptDir, Launch};
+use crate::system::{clock::BootTime, process::Process};
 
 /// Interval between checks whether the processes in a stopping container have exited.
 const CONTAINER_INTERVAL: Duration = Duration::from_millis(50);

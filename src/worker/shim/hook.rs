@@ -15,14 +15,11 @@ use super::{
     start::{self, StartError},
     tree,
 };
-use crate::{
-    attempt_dir::{AttemptDir, Ended, Exit, Launch, Stopped},
-    driver::{gpu_env, native::DEFAULT_UMASK, steps},
-    system::{
-        clock::{BootTime, wall_clock},
-        sys::{self, Reaped, SingleThreaded, WaitStatus},
-    },
-};
+use crate::data::attempt_dir::{AttemptDir, Ended, Exit, Launch, Stopped};
+use crate::data::settings::{command::DEFAULT_UMASK, steps};
+use crate::system::clock::{BootTime, wall_clock};
+use crate::system::env::uuid_list;
+use crate::system::sys::{self, Reaped, SingleThreaded, WaitStatus};
 use drigs_core::model::{Collect as _, Millis, submit_context::RESOLVED_AT_START};
 
 /// The reason why a hook did not succeed.
@@ -149,7 +146,7 @@ fn as_launch(launch: &Launch, program: &str, extra_env: BTreeMap<String, String>
     let mut env = passed.map(|(name, value)| (name.clone(), value.clone())).into_map();
     if let Some(devices) = env.get_mut("CUDA_VISIBLE_DEVICES") {
         // The job's indices are not valid outside its cgroup or container.
-        *devices = gpu_env::uuid_list(&launch.held.gpus);
+        *devices = uuid_list(&launch.held.gpus);
     }
     // A hook may run as root, so it must not activate the submitter's environment.
     env.retain(|name, _| !RESOLVED_AT_START.contains(&name.as_str()));

@@ -2,11 +2,9 @@
 
 use std::os::fd::{AsFd as _, BorrowedFd};
 
-use crate::{
-    attempt_dir::{AttemptDir, DataDir, Intent},
-    connection::contact::ContactTimes,
-    shim::control::{self, ToShim},
-};
+use crate::data::attempt_dir::{AttemptDir, DataDir, Intent};
+use crate::data::contact::ContactTimes;
+use crate::data::control::{self, ToShim};
 use drigs_core::model::Millis;
 
 pub struct Inbox {

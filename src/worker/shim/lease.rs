@@ -6,7 +6,8 @@ use super::{
     scope::Scope,
     watchdog::{Watch, Watchdog},
 };
-use crate::{attempt_dir::Launch, connection::contact::ContactTimes, system::clock::BootTime};
+use crate::data::{attempt_dir::Launch, contact::ContactTimes};
+use crate::system::clock::BootTime;
 use drigs_core::model::{LostAfter, Millis};
 
 pub struct Lease {

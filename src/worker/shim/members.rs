@@ -15,31 +15,21 @@ use rustix::{
     process::Signal,
 };
 
-use super::{
-    exec::start_shell,
-    mask::Masker,
-    output::Output,
-    pipe,
-    start::{self, Main, StartError, Stdio},
-    stdio::{OutputFile, open_input},
-    tree,
-};
-use crate::{
-    attempt_dir::{AttemptDir, Ended, JobStdio, Launch, RankEnd},
-    driver::{
-        docker::{Cause, RunFailure},
-        env::INTERACTIVE,
-    },
-    output::{
-        symptom::{self, Finding},
-        tail,
-    },
-    system::{
-        clock::BootTime,
-        process::Process,
-        sys::{self, SingleThreaded, WaitStatus},
-    },
-};
+use super::exec::start_shell;
+use super::mask::Masker;
+use super::output::Output;
+use super::start::{self, Main, StartError, Stdio};
+use super::stdio::{OutputFile, open_input};
+use super::tree;
+use crate::data::attempt_dir::{AttemptDir, Ended, JobStdio, Launch, RankEnd};
+use crate::data::output::tail;
+use crate::data::symptom::{self, Finding};
+use crate::system::clock::BootTime;
+use crate::system::docker::{Cause, RunFailure};
+use crate::system::env::INTERACTIVE;
+use crate::system::pipe;
+use crate::system::process::Process;
+use crate::system::sys::{self, SingleThreaded, WaitStatus};
 use drigs_core::model::{Bytes, StdioFiles, Tail};
 
 #[derive(Debug, Default)]

@@ -3,8 +3,8 @@
 //! thread and no async runtime.
 
 pub(super) mod activate;
+pub(crate) mod apptainer;
 mod capture;
-pub(crate) mod control;
 mod entry;
 pub(super) mod exec;
 mod freeze;
@@ -16,11 +16,13 @@ mod mask;
 mod members;
 mod oom_kills;
 pub mod output;
-pub(super) mod pipe;
+pub(crate) mod pool;
+pub(crate) mod port;
 mod reuse;
 mod scope;
 mod scratch;
 pub(super) mod script;
+mod setup;
 mod shutdown;
 pub(crate) mod start;
 mod stdio;
@@ -29,11 +31,10 @@ mod stop_message;
 mod stop_signal;
 mod supervise;
 mod time_limit;
-pub mod times;
 mod tracker;
 mod tree;
 mod watchdog;
 
 pub use self::entry::run;
 pub(super) use self::entry::{LAUNCHER_IGNORES, serve};
-pub use super::cleanup::orphans::SHIM_NAME as NAME;
+pub use crate::system::process::SHIM_NAME as NAME;

@@ -7,12 +7,10 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
+use super::pool::Membership;
 use super::scratch::SharedMemory;
-use crate::{
-    attempt_dir::Launch,
-    launcher::pool::Membership,
-    system::sys::{self, Reaped},
-};
+use crate::data::attempt_dir::Launch;
+use crate::system::sys::{self, Reaped};
 use drigs_core::model::{AttemptId, Millis};
 
 /// How long a shim that may be reused waits before it announces its attempt's start. An attempt that ends sooner reports only its

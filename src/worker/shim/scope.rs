@@ -5,12 +5,10 @@ use std::{fs, path::PathBuf, time::Duration};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    attempt_dir::Launch,
-    cgroup::Group,
-    cleanup::orphans::NONCE,
-    system::process::{self, Process, Stat},
-};
+use crate::data::attempt_dir::Launch;
+use crate::system::cgroup::Group;
+use crate::system::env::NONCE;
+use crate::system::process::{self, Process, Stat};
 
 /// What identifies a job's processes: they descend from its shim, or are in its cgroup or its container.
 #[derive(Debug, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! Gives an attempt its [`Scratch`](crate::attempt_dir::Scratch) directories.
+//! Gives an attempt its [`Scratch`](crate::data::attempt_dir::Scratch) directories.
 
 use std::{
     ffi::CStr,
@@ -16,11 +16,8 @@ use rustix::{
     thread::{LinkNameSpaceType, move_into_link_name_space},
 };
 
-use crate::{
-    attempt_dir::{AttemptDir, Launch, TMP_LINK},
-    driver::env::TMPDIR,
-    system::sys,
-};
+use crate::data::attempt_dir::{AttemptDir, Launch, TMP_LINK};
+use crate::system::{env::TMPDIR, sys};
 
 /// A mount namespace with its own `/dev/shm`. The shim itself is in it, so that all ranks, steps and sessions share it, and the kernel
 /// frees the memory even if the shim is killed.

@@ -15,7 +15,7 @@ use std::{
 
 use rustix::process::geteuid;
 
-use crate::{attempt_dir::Launch, driver::gang};
+use crate::data::{attempt_dir::Launch, settings::command};
 pub use drigs_core::model::submit_context::script::original_path;
 use drigs_core::model::{
     JobSpec,
@@ -89,7 +89,7 @@ impl<'a> Script<'a> {
         let typed = launch.env.get(SCRIPT)?;
         let (launcher, command) = match &launch.steps {
             Some(steps) => launch.argv.split_at_checked(steps.wrapper_len)?,
-            None => gang::split_launcher(&launch.argv),
+            None => command::split_launcher(&launch.argv),
         };
         let command = ScriptCommand::decode(command)?;
         let files = launch.runs_in_its_files().then_some(launch.working_dir.as_str());

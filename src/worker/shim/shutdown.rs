@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use crate::{attempt_dir::Exit, system::sys};
+use crate::{data::attempt_dir::Exit, system::sys};
 use drigs_core::model::Millis;
 
 const SHORT_WINDOW: Millis = Millis(500);

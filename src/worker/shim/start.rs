@@ -20,23 +20,18 @@ use rustix::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::apptainer::{self, Invocation};
+use super::setup::{SetupError, datasets, images, overlay::Mounter, shell, volumes};
 use super::{activate::activate, script::Script};
-use crate::{
-    attempt_dir::{Ended, Exit, Launch, create_owned_dir},
-    cgroup::{CgroupHandle, Group},
-    driver::{
-        apptainer::{self, Image, Invocation},
-        checkpoints::{self, Checkpoints},
-        env::SHELL_PATH,
-    },
-    project::{SetupError, datasets, images, overlay::Mounter, shell, volumes},
-    system::{
-        account::{Account, switch_user},
-        clock::wall_clock,
-        process::Process,
-        sys::{self, Fork, SingleThreaded, error_text},
-    },
-};
+use crate::data::attempt_dir::{Ended, Exit, Launch, create_owned_dir};
+use crate::data::settings::apptainer::Image;
+use crate::data::settings::checkpoints::{self, Checkpoints};
+use crate::system::account::{Account, switch_user};
+use crate::system::cgroup::{CgroupHandle, Group};
+use crate::system::clock::wall_clock;
+use crate::system::env::SHELL_PATH;
+use crate::system::process::Process;
+use crate::system::sys::{self, Fork, SingleThreaded, error_text};
 use drigs_client::api::exec::{EXEC_FAILED, ExitStatus};
 use drigs_client::telemetry::print_stderr;
 use drigs_core::model::{Job, submit_context::SCRIPT};
@@ -57,7 +52,7 @@ pub struct Main {
     error_pipe: PipeReader,
     /// Pipe on which the forked child writes its setup notices, before `exec`.
     notice_pipe: Option<PipeReader>,
-    /// Whether the process may still be in the job's [setup](crate::project).
+    /// Whether the process may still be in the job's [setup](crate::shim::setup).
     is_in_setup: bool,
 }
 
@@ -449,7 +444,7 @@ fn reap(child: Pid) {
     let _ = waitpid(Some(child), WaitOptions::empty());
 }
 
-/// Does the part of the job's [setup](crate::project) that needs the worker's rights. `keep` are the descriptors that the forked
+/// Does the part of the job's [setup](crate::shim::setup) that needs the worker's rights. `keep` are the descriptors that the forked
 /// child still uses.
 fn begin_setup(
     proof: &SingleThreaded,
@@ -532,7 +527,7 @@ fn resolve(
     notices.extend(restored.lines().map(str::to_owned));
     resolved.env.extend(launch.checkpoints.iter().flat_map(|it| it.restore_with_notices(notices)));
     notices.extend(activate(&mut resolved.env));
-    crate::driver::nccl::apply_user_file(&mut resolved.env);
+    crate::system::nccl::apply_user_file(&mut resolved.env);
     if let Some(setup) = &launch.setup {
         setup.build(&mut resolved, mounter).map_err(setup_error)?;
     }

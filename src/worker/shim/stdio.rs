@@ -23,15 +23,11 @@ use rustix::{
 };
 
 use super::start::StartError;
-use crate::{
-    attempt_dir::JobStdio,
-    launcher::descriptors,
-    system::{
-        account::switch_user,
-        process::Process,
-        sys::{self, Fork, SingleThreaded, error_text},
-    },
-};
+use crate::data::attempt_dir::JobStdio;
+use crate::system::account::switch_user;
+use crate::system::descriptors;
+use crate::system::process::Process;
+use crate::system::sys::{self, Fork, SingleThreaded, error_text};
 
 /// Maximum wait for a file to open. A job then starts without knowing whether its output file can be opened.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);

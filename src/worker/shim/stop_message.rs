@@ -2,8 +2,8 @@
 
 use jiff::tz::TimeZone;
 
-use crate::attempt_dir::{Exit, Intent, StopCause, Stopped};
-use crate::driver::steps::JobLabel;
+use crate::data::attempt_dir::{Exit, Intent, StopCause, Stopped};
+use crate::data::settings::steps::JobLabel;
 use drigs_core::model::{EndReason, Timestamp};
 
 const PREFIX: &str = "slurmstepd: error:";
@@ -47,7 +47,7 @@ mod tests {
     use expect_test::expect;
 
     use super::*;
-    use crate::attempt_dir::Ended;
+    use crate::data::attempt_dir::Ended;
 
     #[test]
     fn each_cause_has_slurms_words() {

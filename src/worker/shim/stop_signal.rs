@@ -18,13 +18,9 @@ use std::{
 use rustix::process::Signal;
 
 use super::tree;
-use crate::{
-    attempt_dir::{AttemptDir, create_private},
-    system::{
-        clock::CLOCK_TICK,
-        process::{self, Process, Stat},
-    },
-};
+use crate::data::attempt_dir::{AttemptDir, create_private};
+use crate::system::clock::CLOCK_TICK;
+use crate::system::process::{self, Process, Stat};
 use drigs_core::model::Collect as _;
 
 /// How long a wrapper gets to forward the signal.

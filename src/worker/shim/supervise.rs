@@ -13,6 +13,7 @@ use std::{
 
 use rustix::process::Signal;
 
+use super::setup;
 use super::{
     exec::{ExecListener, StepListener},
     grace::Grace,
@@ -32,22 +33,18 @@ use super::{
     tree,
     watchdog::Watchdog,
 };
-use crate::{
-    attempt_dir::{
-        AttemptDir, DataDir, Ended, Exit, Launch, StopCause, Stopped, Tree, Unsynced,
-        create_private, write_line,
-    },
-    cgroup::Group,
-    cleanup::orphans,
-    driver::{env::INTERACTIVE, secrets},
-    output::symptom::{Finding, Symptom},
-    project::{self, MAX_SETUP_TIME, SETUP_DONE},
-    shim::control::{AGENT_SOCKET, ToAgent, notify_agent},
-    system::{
-        clock::{BootTime, wall_clock},
-        sys::{self, Reaped, SingleThreaded, Usage},
-    },
+use crate::data::attempt_dir::{
+    AttemptDir, DataDir, Ended, Exit, Launch, StopCause, Stopped, Tree, Unsynced, create_private,
+    orphans, write_line,
 };
+use crate::data::control::{AGENT_SOCKET, ToAgent, notify_agent};
+use crate::data::settings::setup::{MAX_SETUP_TIME, SETUP_DONE};
+use crate::data::symptom::{Finding, Symptom};
+use crate::data::{self, secrets};
+use crate::system::cgroup::Group;
+use crate::system::clock::{BootTime, wall_clock};
+use crate::system::env::INTERACTIVE;
+use crate::system::sys::{self, Reaped, SingleThreaded, Usage};
 use drigs_client::telemetry::print_stderr;
 use drigs_core::model::{Collect as _, EndReason, Millis, Timestamp, submit_context::Variables};
 
@@ -102,7 +99,7 @@ pub struct Shim {
     /// The locks that keep the job's caches from being evicted.
     _cache_locks: Vec<File>,
     masker: Option<Masker>,
-    /// How long the job's [setup](crate::project) took, without pauses. `None` while it lasts.
+    /// How long the job's [setup](crate::shim::setup) took, without pauses. `None` while it lasts.
     setup_time: Option<Millis>,
     /// How many of the job's main processes (one per rank) had exited at the last check. Used to notice new exits.
     exits_seen: usize,
@@ -144,7 +141,7 @@ impl Shim {
         let masker = Masker::new(secrets.values().map(String::as_bytes));
         let env_file = secrets::add_to(&mut launch, secrets).map_err(StartError::secrets)?;
         launch.groups.iter().try_for_each(Group::create).map_err(StartError::group)?;
-        let cache_locks = project::open(dir, &launch)?;
+        let cache_locks = setup::open(dir, &launch)?;
         scratch::create_tmp(dir, &mut launch).map_err(StartError::runtime_dir)?;
         let oom_kills = OomKills::watch(launch.groups.iter().map(|group| &*group.path), started);
         let signals = sys::signal_fd()?;
@@ -468,7 +465,7 @@ impl Shim {
         self.members
             .finish_output(&self.stop_message().unwrap_or_default(), self.stopped.is_some());
         start::remove_temporary_files(proof, &self.launch);
-        project::close(&self.launch);
+        setup::close(&self.launch);
         self.read_results();
         if let Err(error) = reuse.shared_memory.finish(&self.launch) {
             print_stderr(format_args!(
@@ -499,14 +496,14 @@ impl Shim {
     }
 
     fn read_results(&mut self) {
-        let results = self.launch.dirs.as_deref().and_then(project::results::read);
+        let results = self.launch.dirs.as_deref().and_then(data::results::read);
         let Some((exit, mut results)) = self.exit.as_mut().zip(results) else { return };
         if let Some(masker) = &self.masker {
             let mask = |text: &str| masker.mask_text(text);
             results.values =
                 results.values.iter().map(|(name, it)| (mask(name), mask(it))).into_map();
         }
-        project::results_format::fit(&mut results);
+        data::results_format::fit(&mut results);
         if let Some(error) = &results.error {
             let _ = self.dir.append_notice(error);
         }

@@ -1,6 +1,6 @@
 //! The time limit of a running attempt, which `drigs update` can change, and the checkpoint signal that precedes it.
 
-use crate::attempt_dir::Launch;
+use crate::data::attempt_dir::Launch;
 use drigs_core::model::Millis;
 
 /// Updates the time limit in `launch`, if `drigs update` has set a `new` one. `elapsed` is the attempt's run time.

@@ -9,15 +9,11 @@ use rustix::{
 };
 
 use super::scope::Scope;
-use crate::{
-    attempt_dir::Launch,
-    cgroup::Group,
-    system::{
-        clock::BootTime,
-        process::Stat,
-        sys::{KillOnDeath, KillTarget},
-    },
-};
+use crate::data::attempt_dir::Launch;
+use crate::system::cgroup::Group;
+use crate::system::clock::BootTime;
+use crate::system::process::Stat;
+use crate::system::sys::{KillOnDeath, KillTarget};
 use drigs_core::model::{Collect as _, Millis};
 
 pub struct Tracker {

@@ -13,6 +13,9 @@ use rustix::{
 };
 use serde::{Deserialize, Serialize};
 
+/// The name that `ps` shows for an attempt's shim.
+pub const SHIM_NAME: &std::ffi::CStr = c"drigs-shim";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Process {
     pub pid: i32,
@@ -33,6 +36,11 @@ pub struct Stat {
 }
 
 impl Process {
+    pub(crate) fn is_shim(self) -> bool {
+        let name = fs::read(self.proc_dir().join("comm")).unwrap_or_default();
+        name.trim_ascii_end() == SHIM_NAME.to_bytes()
+    }
+
     pub fn current() -> io::Result<Process> {
         let own = Process::with_pid(std::process::id().cast_signed());
         own.ok_or_else(|| io::Error::other("cannot read /proc"))

@@ -3,20 +3,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::data::{Answer, parameter};
+use super::storage::MINIMUM;
 use drigs_core::model::{
-    Assignment, Assignments, AttemptId, EndReason, Ending, GpuHealth, Millis, Phase, RenewalReport,
-    Timestamp,
+    Assignment, Assignments, AttemptId, AttemptReport, EndReason, Ending, GpuHealth, Millis, Phase,
+    RenewalReport, Timestamp,
 };
-use drigs_worker::agent::{
-    attempts::Attempts,
-    lifecycle::{Action, Conditions, Event, Now, Stage, Step, end_reason},
-    reconcile::{Capacity, StopCause},
+use drigs_worker::agent::attempts::Attempts;
+use drigs_worker::agent::attempts::lifecycle::{
+    Action, Conditions, Event, Now, Stage, Step, end_reason,
 };
-use drigs_worker::{attempt_dir::Held, system::clock::BootTime};
+use drigs_worker::agent::attempts::reconcile::{Capacity, StopCause};
+use drigs_worker::{
+    data::attempt_dir::{Ended, Exit, Held},
+    system::clock::BootTime,
+};
 
 use super::failover::FailoverEvent;
 use super::machine::Process;
-use super::messages::{Down, Up};
+use super::messages::{Down, Stages, Up};
 use super::planted::Plant;
 use super::world::{MINUTE, SECOND, SimEvent, Time, World};
 
@@ -64,6 +69,8 @@ impl World {
         if !it.processes.is_empty() {
             *self.coverage.entry("re-adoption").or_default() += 1;
         }
+        // Downloads end with their agent.
+        it.disk.storage.stored.retain(|_, stored| stored.ready_at <= now);
         let incarnation = it.agents;
         it.agent = Some(Agent {
             incarnation,
@@ -98,21 +105,35 @@ impl World {
                 Held { epoch, cpus: slice.cpus, memory: slice.memory, gpus },
                 String::new(),
             );
-            attempts.handle(*id, Event::Reached(Step::Command), now);
+            attempts.handle(*id, Event::Reached(process.step()), now);
         }
-        for report in it.disk.results.values().filter(|report| report.epoch == it.epoch) {
-            let Phase::Ended(outcome) = report.phase.clone() else { continue };
-            attempts.adopt(
-                report.attempt,
-                Held { epoch: report.epoch, ..Held::default() },
-                String::new(),
-            );
-            attempts.handle(report.attempt, Event::Finished(outcome), now);
+        let results = it.disk.results.values().filter(|report| report.epoch == it.epoch);
+        for AttemptReport { attempt, epoch, .. } in Vec::from_iter(results.cloned()) {
+            let attempts = &mut self.agent(number).expect("it has just started").attempts;
+            attempts.adopt(attempt, Held { epoch, ..Held::default() }, String::new());
+            self.tell_exit(number, attempt);
         }
     }
 
+    /// The outcome is not in this event, but among the results on disk.
+    pub fn tell_exit(&mut self, number: usize, attempt: AttemptId) {
+        self.tell_agent(
+            number,
+            attempt,
+            Event::Exited(Exit::at_once(Ended::Exit(0), Timestamp(0)).into()),
+        );
+    }
+
     pub fn crash_agent(&mut self, number: usize) {
-        if self.machines[number].agent.take().is_some() {
+        if let Some(Agent { attempts, .. }) = self.machines[number].agent.take() {
+            for (attempt, _) in attempts.live() {
+                self.cover(match attempts.stage(attempt) {
+                    Stage::Downloading => "restart during a download",
+                    Stage::Executing { step: Step::Setup, .. } => "restart during a setup",
+                    Stage::Uploading { .. } => "restart during an upload",
+                    _ => continue,
+                });
+            }
             self.cover("agent crash");
             self.note(|| format!("machine {number}: the agent crashes"));
             let downtime = match self.rng.below(4) {
@@ -123,7 +144,7 @@ impl World {
         }
     }
 
-    fn agent(&mut self, number: usize) -> Option<&mut Agent> {
+    pub fn agent(&mut self, number: usize) -> Option<&mut Agent> {
         self.machines[number].agent.as_mut()
     }
 
@@ -177,6 +198,7 @@ impl World {
     /// Reports all running and finished attempts.
     pub fn report(&mut self, number: usize) {
         let now = self.now;
+        let (datasets, clocks) = (self.dataset_report(number), self.worker_time(number));
         let early = self.has(Plant::EndReportedBeforeExit);
         let it = &mut self.machines[number];
         let time = it.time(now);
@@ -197,6 +219,8 @@ impl World {
                 });
             }
         }
+        let in_setup = agent.attempts.select(|it| it.step() == Some(Step::Setup));
+        let stages = Stages { in_setup, releasable: agent.attempts.release(clocks), datasets };
         let gpus = it.gpus.clone();
         let (machine, version) = (format!("machine-{number}"), it.disk.grant.version);
         let renewal = (!it.is_old).then_some(RenewalReport { machine, version });
@@ -204,7 +228,7 @@ impl World {
             self.forget_results(number);
         }
         let gpus = (!gpus.is_empty() && self.rng.one_in(10)).then_some(gpus);
-        self.send_up(session, Up::Report { number: report, attempts, gpus, renewal });
+        self.send_up(session, Up::Report { number: report, attempts, gpus, renewal, stages });
     }
 
     pub fn on_controller_message(&mut self, session: usize, message: Down) {
@@ -237,7 +261,10 @@ impl World {
                 self.after(pause, SimEvent::Dial(number, incarnation));
             }
             Down::Orders { answers, orders } => self.apply_orders(number, session, answers, orders),
-            Down::Welcome | Down::Redirect { .. } | Down::Refused => {}
+            Down::HandOver(attempt) if is_current => {
+                self.answer_after(0, number, attempt, Answer::Event(Event::HandOver))
+            }
+            Down::Welcome | Down::Redirect { .. } | Down::Refused | Down::HandOver(_) => {}
         }
     }
 
@@ -303,7 +330,7 @@ impl World {
             (self.worker_time(number), self.has(Plant::LateStartCountsFromItsStart));
         let it = &mut self.machines[number];
         let Some(mut agent) = it.agent.take_if(|agent| agent.has_orders) else { return false };
-        let (ended_before, mut refused) = (agent.attempts.select(Stage::has_ended), 0);
+        let mut refused = 0;
         let capacity = Capacity { cpus: it.cpus, memory: it.memory };
         // An assignment can arrive so late that `lost_after` has passed.
         let actions = agent.attempts.reconcile(capacity, now, &mut |order| {
@@ -311,24 +338,31 @@ impl World {
             let is_late = end.is_some_and(|end| end <= now.boot.0) && !starts_late;
             let is_undecided = is_late || order.slice.epoch != it.epoch;
             refused += u32::from(is_undecided);
-            Conditions { is_undecided, ..Conditions::default() }
-        });
-        let mut declined = agent.attempts.reports().collect::<Vec<_>>();
-        declined.retain(|it| {
-            matches!(it.phase, Phase::Ended(_)) && !ended_before.contains(&it.attempt)
+            let low_disk = (it.disk.storage.free() < MINIMUM).then(String::new);
+            Conditions { is_undecided, low_disk, ..Conditions::default() }
         });
         it.agent = Some(agent);
         (0..refused).for_each(|_| self.cover("start refused as too late"));
-        let mut changed = !declined.is_empty();
-        for report in declined {
-            self.cover("decline");
-            let Phase::Ended(ending) = report.phase else { unreachable!("retained above") };
-            self.record(number, report.attempt, self.machines[number].epoch, ending.reason);
-        }
+        let mut changed = self.record_unstarted(number);
         for (attempt, action) in actions {
             changed |= self.perform(number, attempt, action);
         }
         changed
+    }
+
+    /// Records the attempts that have just ended without a launch. Returns whether there are any.
+    pub fn record_unstarted(&mut self, number: usize) -> bool {
+        let it = &self.machines[number];
+        let reports = it.agent.iter().flat_map(|agent| agent.attempts.reports());
+        let new = Vec::from_iter(reports.filter_map(|report| {
+            let Phase::Ended(ending) = report.phase else { return None };
+            (!it.disk.results.contains_key(&report.attempt)).then_some((report.attempt, ending))
+        }));
+        for (attempt, ending) in new.iter().cloned() {
+            self.cover(if ending.lacks_room { "no room" } else { "decline" });
+            self.record(number, attempt, self.machines[number].epoch, ending);
+        }
+        !new.is_empty()
     }
 
     /// Passes an event to an attempt's state machine, if the machine has an agent, and performs the resulting action.
@@ -357,10 +391,32 @@ impl World {
     /// Returns whether there is something to report.
     fn perform(&mut self, number: usize, attempt: AttemptId, action: Action) -> bool {
         match action {
-            Action::Launch => {
-                let order =
-                    self.agent(number).and_then(|it| it.attempts.assignment(attempt).cloned());
-                self.start(number, &order.expect("only assigned attempts start"));
+            Action::Launch if attempt.is_preparation() => self.tell_agent(
+                number,
+                attempt,
+                Event::Finished(Ending::new(EndReason::Success, Timestamp(0))),
+            ),
+            Action::Launch => self.start(number, &self.assignment(number, attempt)),
+            Action::Download => self.download(number, &self.assignment(number, attempt)),
+            Action::CancelDownload => self.cover("download cancelled"),
+            Action::Enforce(intent) => {
+                self.cover("stopped at a full disk");
+                self.stop(number, attempt, intent.reason, intent.grace);
+            }
+            Action::DiagnoseGpus(_) => {
+                let Phase::Ended(outcome) = &self.machines[number].disk.results[&attempt].phase
+                else {
+                    unreachable!("only ends are stored")
+                };
+                self.diagnose(number, attempt, outcome.clone());
+            }
+            Action::DiagnoseDisk(outcome) => self.diagnose(number, attempt, outcome),
+            Action::Upload(outcome) if self.has_unsaved_results(number, attempt) => {
+                self.upload(number, attempt, outcome)
+            }
+            Action::ShortenRetries => {
+                self.cover("stopped during an upload");
+                return false;
             }
             Action::Stop(StopCause::NotOurs)
                 if self.has(Plant::ThawedBeforeTheKill)
@@ -387,15 +443,24 @@ impl World {
                 self.machines[number].disk.results.remove(&attempt);
                 return false;
             }
-            Action::Download
-            | Action::CancelDownload
-            | Action::ShortenRetries
-            | Action::Enforce(_)
-            | Action::Account => {
-                unreachable!("{attempt}: no job has data or limits, and nothing is recovered")
-            }
+            Action::Account => unreachable!("{attempt}: nothing is recovered"),
         }
         true
+    }
+
+    fn assignment(&self, number: usize, attempt: AttemptId) -> Assignment {
+        let agent = self.machines[number].agent.as_ref();
+        agent
+            .and_then(|it| it.attempts.assignment(attempt))
+            .expect("only assigned attempts start")
+            .clone()
+    }
+
+    fn diagnose(&mut self, number: usize, attempt: AttemptId, outcome: Ending) {
+        match self.has_data && outcome.reason != EndReason::Success && self.rng.one_in(3) {
+            true => self.answer_after(3 * SECOND, number, attempt, Answer::Diagnosed(outcome)),
+            false => self.on_answer(number, attempt, Answer::Diagnosed(outcome)),
+        }
     }
 
     fn start(&mut self, number: usize, order: &Assignment) {
@@ -407,6 +472,7 @@ impl World {
             self.cover("gang start");
         }
         let (plan, length) = self.plan_of(order);
+        let setup_ends_at = parameter(&order.spec, "SETUP_MS").map(|it| self.now + it);
         let process = Process {
             epoch: self.machines[number].epoch,
             slice: order.slice.clone(),
@@ -417,18 +483,21 @@ impl World {
             time_limit: order.spec.time_limit,
             grace: order.spec.stop.grace,
             plan,
-            ends_at: self.now + length,
+            setup_ends_at,
+            ends_at: setup_ends_at.unwrap_or(self.now) + length,
             stopping: None,
         };
         self.launch(number, order.attempt, process);
+        if self.has_data && self.machines[number].processes.contains_key(&order.attempt) {
+            self.write_files(number, order);
+        }
     }
 
     /// Draws an attempt's outcome and run time from the parameters in the job's environment.
     fn plan_of(&mut self, order: &Assignment) -> (Ending, Time) {
-        let env_number =
-            |key: &str| order.spec.env.get(key).and_then(|value| value.parse::<u64>().ok());
+        let env_number = |name| parameter(&order.spec, name);
         let usual = env_number("USUAL_MS").unwrap_or(1000);
-        let length = self.rng.between(1, usual);
+        let length = env_number("RUNS_MS").unwrap_or(self.rng.between(1, usual));
         let fails = self.rng.percent(env_number("FAILS_PERCENT").unwrap_or(0));
         let mut ending = Ending::new(EndReason::Success, Timestamp(0));
         ending.exit_code = Some(0);

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::data::datasets;
 use drigs_core::model::{
     Array, Bytes, Dependency, DependencyKind, GpuRequest, IndexSet, JobId, JobSpec, Layout,
     LostAfter, MilliCpus, Millis, Queue, QueueName, Request, Retry, RetryCause, Stop, TaskId,
@@ -39,7 +40,7 @@ impl World {
         self.start_request(command);
     }
 
-    fn start_request(&mut self, command: Command) {
+    pub fn start_request(&mut self, command: Command) {
         let max_tries = match command {
             Command::SubmitJob(_) => u32::MAX,
             _ if self.faults_stopped => u32::MAX,
@@ -99,7 +100,7 @@ impl World {
     fn random_command(&mut self) -> Command {
         let newest = self.oracle.truth.counters.jobs_submitted;
         if newest == 0 || self.rng.percent(50) {
-            return self.submission();
+            return self.random_submission();
         }
         let job = JobId(self.rng.between(newest.saturating_sub(15).max(1), newest));
         let workers: Vec<_> = self.oracle.truth.workers.keys().copied().collect();
@@ -145,21 +146,34 @@ impl World {
         Command::PutQueue { name, queue }
     }
 
-    fn submission(&mut self) -> Command {
+    fn random_submission(&mut self) -> Command {
+        let (mut spec, mut user) = (self.spec(), "ada");
+        if self.has_data {
+            // Each task with data takes several times as many log entries.
+            spec.array.iter_mut().for_each(|it| it.indices.remove_range(8, u32::MAX));
+            self.add_data(&mut spec, MINUTE);
+            spec.env
+                .insert("WRITES".into(), self.rng.pick(&[1, 10, 10, 100, 300, 2000]).to_string());
+            user = self.rng.pick(&["ada", "bob"]);
+        }
+        self.submission(spec, user)
+    }
+
+    pub fn submission(&mut self, spec: JobSpec, user: &str) -> Command {
         self.clients.submitted += 1;
         let name = format!("submission-{}", self.clients.submitted);
         let key = name.as_str().into();
-        let spec = self.spec(name);
+        let spec = JobSpec { name, ..spec };
         Command::SubmitJob(Box::new(SubmitJob {
             spec,
-            user: "ada".into(),
+            user: user.into(),
             key,
             preferred: Default::default(),
             fallback: None,
         }))
     }
 
-    fn spec(&mut self, name: String) -> JobSpec {
+    fn spec(&mut self) -> JobSpec {
         let mut env = BTreeMap::new();
         let usual =
             self.rng.pick(&[100, SECOND, 20 * SECOND, 20 * SECOND, 2 * MINUTE, 10 * MINUTE]);
@@ -181,7 +195,6 @@ impl World {
         };
         let now = self.oracle.truth.counters.now;
         JobSpec {
-            name,
             priority: self.rng.below(4) as u32,
             request,
             layout,
@@ -287,6 +300,7 @@ impl World {
         let Request { cpus, memory, gpus, .. } = &spec.request;
         let able = self.machines.iter().filter(|machine| {
             !machine.lost
+                && machine.disk.storage.room() > datasets(spec).map(|it| it.1).sum()
                 && machine.cpus >= *cpus
                 && machine.memory >= *memory
                 && machine.gpus.len() >= gpus.count as usize

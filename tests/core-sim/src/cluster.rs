@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use super::preparer::Preparer;
 use drigs_controller::leadership::reconcile::{self, Limits};
 use drigs_controller::workers::failover::{Fences, Renewals};
 use drigs_controller::workers::lease::Leases;
@@ -68,6 +69,7 @@ pub struct Controller {
 pub struct Leadership {
     pub term: u64,
     pub leases: Leases,
+    pub preparer: Preparer,
     /// Whether the term's barrier entry is applied.
     pub ready: bool,
     /// Time of the last quorum acknowledgement, or `None` while every heartbeat is acknowledged.
@@ -408,6 +410,7 @@ impl World {
         self.controllers[leader].lead = Some(Leadership {
             term,
             leases: Leases::new(self.lease_of(leader), Timestamp(0)),
+            preparer: Preparer::default(),
             ready: false,
             acknowledged_until: None,
             clock_offset: 0,

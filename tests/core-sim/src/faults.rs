@@ -17,6 +17,9 @@ impl World {
         if self.failover.is_some() && self.rng.one_in(3) {
             return self.inject_failover_fault(machine);
         }
+        if self.has_data && self.rng.one_in(8) {
+            return self.change_foreign_files(machine);
+        }
         match self.rng.below(16) {
             0..4 => self.fail_leader(),
             4 => self.fail_follower(),

@@ -5,7 +5,7 @@ use drigs_core::model::{AssignmentStamp, Assignments, AttemptReport, Phase};
 use drigs_core::state::{Command, Event, Outcome};
 
 use super::cluster::{Origin, Session};
-use super::messages::{Down, Up};
+use super::messages::{Down, Stages, Up};
 use super::planted::Plant;
 use super::world::World;
 
@@ -30,12 +30,12 @@ impl World {
                 commands.insert(if late { 0 } else { commands.len() }, register);
                 self.propose(number, commands, Origin::Hello(session));
             }
-            Up::Report { number: report, attempts, gpus, renewal } => {
+            Up::Report { number: report, attempts, gpus, renewal, stages } => {
                 let it = &mut self.controllers[number];
                 if let (Some(lead), Some(entry)) = (&mut it.lead, it.sessions.get(&session)) {
                     lead.leases.failover.record_report(entry.worker, renewal);
                 }
-                self.on_report(number, session, report, attempts, gpus);
+                self.on_report(number, session, report, attempts, gpus, stages);
             }
         }
     }
@@ -90,6 +90,7 @@ impl World {
         report: u64,
         mut attempts: Vec<AttemptReport>,
         gpus: Option<Vec<drigs_core::model::Gpu>>,
+        mut stages: Stages,
     ) {
         let Some(entry) = self.controllers[number].sessions.get(&session) else { return };
         let worker = entry.worker;
@@ -113,6 +114,12 @@ impl World {
         self.corrupt_reports(number, epoch, &mut attempts);
         let state = &self.controllers[number].state;
         let mut commands = reconcile::commands_for(state, worker, &attempts);
+        stages.in_setup.retain(|_| !self.has(Plant::SetupsAreNotReported));
+        commands.extend(reconcile::stage_commands(state, worker, &attempts, &stages.in_setup));
+        commands.extend(reconcile::release_commands(state, worker, &stages.releasable));
+        let preparer = &mut self.controllers[number].lead.as_mut().expect("it may act").preparer;
+        preparer.add_successors(&mut commands);
+        preparer.datasets.insert(worker, (session, stages.datasets));
         if let Some(gpus) = gpus {
             commands.push(Command::UpdateGpus { worker, epoch, gpus });
         }
@@ -137,6 +144,11 @@ impl World {
     ) {
         if self.has(Plant::ReportsUnderThePresentEpoch) {
             attempts.iter_mut().for_each(|report| report.epoch = epoch);
+        }
+        for report in attempts.iter_mut().filter(|_| self.has(Plant::FullDisksCountAsFailures)) {
+            if let Phase::Ended(ending) = &mut report.phase {
+                ending.lacks_room = false;
+            }
         }
         if self.has(Plant::EndsOfOtherAttemptsTaken) {
             let state = &self.controllers[number].state;
@@ -164,6 +176,7 @@ impl World {
         let Some(mut orders) = reconcile::orders(&it.state, entry.worker, lease) else { return };
         entry.version = Some(it.state.assignment_version(entry.worker));
         orders.retain(|order| !lead_has_end(lead, order.attempt));
+        orders.extend(lead.preparer.preparations.get(&entry.worker).cloned().unwrap_or_default());
         if drops_stops {
             orders.iter_mut().for_each(|order| order.stop = None);
         }

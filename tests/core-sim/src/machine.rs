@@ -3,12 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::storage::Storage;
 use drigs_core::model::{
     AssignmentStamp, AttemptId, AttemptReport, Backend, Bytes, Capabilities, EndReason, Ending,
     Epoch, Gpu, GpuHealth, LostAfter, MilliCpus, Millis, Phase, RenewalGrant, Slice, Timestamp,
 };
 use drigs_core::state::RegisterWorker;
-use drigs_worker::agent::lifecycle::{Event, Step};
+use drigs_worker::agent::attempts::lifecycle::{Event, Step};
 use uuid::Uuid;
 
 use super::agent::Agent;
@@ -31,6 +32,8 @@ pub struct Machine {
     /// Whether the worker's version predates fast failover.
     pub is_old: bool,
     pub claims_freeze: bool,
+    /// Its other capabilities.
+    pub capabilities: Capabilities,
     pub disk: Disk,
     pub processes: BTreeMap<AttemptId, Process>,
     pub agent: Option<Agent>,
@@ -50,6 +53,7 @@ pub struct Disk {
     /// Send time of the latest granted renewal since boot, by this machine's clock.
     pub renewal: u64,
     pub grant: RenewalGrant,
+    pub storage: Storage,
 }
 
 /// One attempt's processes under their shim.
@@ -61,7 +65,9 @@ pub struct Process {
     pub lost_after: LostAfter,
     pub run_lease: Option<Millis>,
     pub frozen_since: Option<Time>,
-    /// Start time by the machine's clock.
+    /// When the setup ends, until it has.
+    pub setup_ends_at: Option<Time>,
+    /// Start time of the command, by the machine's clock.
     pub started: u64,
     pub time_limit: Option<Millis>,
     pub grace: Millis,
@@ -86,22 +92,31 @@ pub enum EndKind {
     PowerCut,
 }
 
+pub fn gpu(number: usize, index: u32, model: &str) -> Gpu {
+    Gpu {
+        uuid: format!("GPU-{number}-{index}").as_str().into(),
+        index,
+        model: String::from(model),
+        memory: Bytes::from_gib(16),
+        compute_capability: None,
+        health: GpuHealth::Healthy,
+    }
+}
+
+impl Process {
+    pub fn step(&self) -> Step {
+        if self.setup_ends_at.is_some() { Step::Setup } else { Step::Command }
+    }
+}
+
 impl Machine {
     pub fn new(number: usize, rng: &mut Rng) -> Self {
         let gpus = rng.pick(&[0, 0, 1, 2, 4]);
-        let gpu = |index: u32| Gpu {
-            uuid: format!("GPU-{number}-{index}").as_str().into(),
-            index,
-            model: String::from("Simulated"),
-            memory: Bytes::from_gib(16),
-            compute_capability: None,
-            health: GpuHealth::Healthy,
-        };
         Machine {
             number,
             cpus: MilliCpus::from_cores(rng.between(2, 8)),
             memory: Bytes::from_gib(rng.between(8, 32)),
-            gpus: (0..gpus).map(gpu).collect(),
+            gpus: (0..gpus).map(|index| gpu(number, index, "Simulated")).collect(),
             cut: Partition::Nothing,
             up: false,
             lost: false,
@@ -109,6 +124,7 @@ impl Machine {
             ephemeral: rng.one_in(2),
             is_old: true,
             claims_freeze: false,
+            capabilities: Capabilities::NONE,
             disk: Disk::default(),
             processes: BTreeMap::new(),
             agent: None,
@@ -150,9 +166,9 @@ impl Machine {
             topology: None,
             leaves_at: None,
             capabilities: if self.claims_freeze {
-                Capabilities::FREEZE
+                self.capabilities | Capabilities::FREEZE
             } else {
-                Capabilities::NONE
+                self.capabilities
             },
         }
     }
@@ -226,20 +242,24 @@ impl World {
     pub fn launch(&mut self, number: usize, attempt: AttemptId, mut process: Process) {
         if self.rng.one_in(60) {
             self.cover("failed start");
-            return self.record(number, attempt, process.epoch, EndReason::StartFailed);
+            return self.record(
+                number,
+                attempt,
+                process.epoch,
+                Ending::new(EndReason::StartFailed, Timestamp(0)),
+            );
         }
         let it = &self.machines[number];
         process.started = it.time(self.now);
         self.note(|| format!("machine {number} starts {attempt}"));
         self.observe_start(number, attempt, &process);
+        self.tell_agent(number, attempt, Event::Reached(process.step()));
         self.machines[number].processes.insert(attempt, process);
-        self.tell_agent(number, attempt, Event::Reached(Step::Command));
         self.schedule_process_check(number);
     }
 
     /// Records the end of an attempt that never started on this machine.
-    pub fn record(&mut self, number: usize, attempt: AttemptId, epoch: Epoch, reason: EndReason) {
-        let ending = Ending::new(reason, Timestamp(0));
+    pub fn record(&mut self, number: usize, attempt: AttemptId, epoch: Epoch, ending: Ending) {
         self.oracle.ended(attempt, number, Some(ending.clone()), EndKind::NeverStarted);
         let report = AttemptReport { attempt, epoch, phase: Phase::Ended(ending.clone()) };
         self.machines[number].disk.results.insert(attempt, report);
@@ -279,6 +299,15 @@ impl World {
 
     fn update_process(&mut self, number: usize, attempt: AttemptId) {
         let now = self.now;
+        let time = self.machines[number].time(now);
+        let process = self.machines[number].processes.get_mut(&attempt).expect("it is running");
+        if process.frozen_since.is_none()
+            && process.setup_ends_at.take_if(|at| *at <= now).is_some()
+        {
+            process.started = time;
+            self.tell_agent(number, attempt, Event::Reached(Step::Command));
+            self.report(number);
+        }
         let process = self.machines[number].processes[&attempt].clone();
         if process.ends_at <= now && process.frozen_since.is_none() {
             return self.process_ends(number, attempt, process.plan, EndKind::ByItself);
@@ -342,7 +371,9 @@ impl World {
     }
 
     fn times_out_at(&self, number: usize, process: &Process) -> Option<Time> {
-        let limit = process.time_limit.filter(|_| process.stopping.is_none())?;
+        let limit = process
+            .time_limit
+            .filter(|_| process.stopping.is_none() && process.step() == Step::Command)?;
         Some(self.machines[number].when(process.started + limit.0))
     }
 
@@ -354,9 +385,11 @@ impl World {
             AttemptReport { attempt, epoch: process.epoch, phase: Phase::Ended(ending.clone()) };
         it.disk.results.insert(attempt, report);
         self.oracle.ended(attempt, number, Some(ending.clone()), kind);
-        if let Some(agent) = &self.machines[number].agent {
-            let is_ours = agent.attempts.is_ours(attempt);
-            self.tell_agent(number, attempt, Event::Exited { outcome: ending, is_ours });
+        if let Some(files) = self.files(number, attempt) {
+            files.was_stopped = kind == EndKind::Stopped && ending.reason != EndReason::User;
+        }
+        if self.machines[number].agent.is_some() {
+            self.tell_exit(number, attempt);
             self.reconcile_worker(number);
             self.report(number);
         } else {
@@ -374,7 +407,10 @@ impl World {
             // For a stopping process, a past loss of contact is already reflected in `dies_at`.
             let lost = self.lost_at(number, process).filter(|at| *at > self.now || stop.is_none());
             let limit = self.times_out_at(number, process);
-            [Some(process.ends_at), stop, lost, limit].into_iter().flatten().min()
+            [Some(process.ends_at), process.setup_ends_at, stop, lost, limit]
+                .into_iter()
+                .flatten()
+                .min()
         });
         let Some(due) = dues.min().map(|due| due.max(self.now + 1)) else { return };
         if self.machines[number].next_check.is_none_or(|next| due < next) {

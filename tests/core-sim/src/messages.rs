@@ -1,6 +1,7 @@
 //! Messages between workers and controllers: those of `rpc::session` without the informational fields.
 
-use drigs_core::model::{Assignments, AttemptReport, Gpu, RenewalReport};
+use drigs_core::model::{Assignments, AttemptId, AttemptReport, Gpu, Millis, RenewalReport};
+use drigs_core::scheduler::handover::Datasets;
 use drigs_core::state::RegisterWorker;
 
 #[derive(Clone, Debug)]
@@ -14,7 +15,16 @@ pub enum Up {
         attempts: Vec<AttemptReport>,
         gpus: Option<Vec<Gpu>>,
         renewal: Option<RenewalReport>,
+        stages: Stages,
     },
+}
+
+/// What a worker's attempts do besides their commands.
+#[derive(Clone, Debug)]
+pub struct Stages {
+    pub in_setup: Vec<AttemptId>,
+    pub releasable: Vec<(AttemptId, Millis)>,
+    pub datasets: Datasets,
 }
 
 #[derive(Clone, Debug)]
@@ -25,6 +35,7 @@ pub enum Down {
         leader: Option<usize>,
     },
     Refused,
+    HandOver(AttemptId),
     Orders {
         answers: u64,
         orders: Assignments,

@@ -22,6 +22,9 @@ pub struct Oracle {
     ran: BTreeMap<(AttemptId, usize), Execution>,
     /// Attempts on workers that an operator forgot. They may still run, so they are exempt from the checks for duplicates.
     forgotten: BTreeSet<(AttemptId, usize)>,
+    /// Parts whose end was recorded before they started or ended on their machine, as during a download.
+    closed_early: BTreeMap<(AttemptId, usize), Closed>,
+    handed_over: BTreeSet<Target>,
     machine_of: BTreeMap<WorkerId, usize>,
     jobs: BTreeMap<JobId, JobAccount>,
     job_named: BTreeMap<String, JobId>,
@@ -77,7 +80,7 @@ impl Oracle {
             live: false,
             how: None,
             ending: None,
-            closed: None,
+            closed: self.closed_early.get(&(attempt, machine)).copied(),
         });
         assert!(ran.how.is_none(), "{attempt} ended twice on machine {machine}");
         ran.live = false;
@@ -243,6 +246,31 @@ impl World {
                 account.unmet.clear();
                 account.dependency_failed = false;
             }
+            Command::RequeueInStates { target, .. }
+                if events.iter().any(|it| matches!(it, Event::AttemptStopping(_))) =>
+            {
+                self.cover("handover");
+                assert!(
+                    self.oracle.handed_over.insert(*target),
+                    "{target:?} hands its GPUs over again"
+                );
+            }
+            Command::PreemptAttempt { attempt }
+                if self
+                    .oracle
+                    .truth
+                    .live_attempt(*attempt)
+                    .is_some_and(|it| it.is_before_command()) =>
+            {
+                self.cover("gave way")
+            }
+            Command::ReleasePart { attempt, worker, .. } => {
+                self.cover("released during an upload");
+                assert!(
+                    !self.oracle.ran[&(*attempt, self.oracle.machine_of[worker])].live,
+                    "{attempt} is released while it runs"
+                );
+            }
             Command::RetireJobs { .. } => self.cover("retire"),
             Command::RecordSilence { silence, .. } if !silence.fenced.is_empty() => {
                 self.cover("fence recorded");
@@ -271,6 +299,13 @@ impl World {
                 finished.insert(task.index);
                 let number = self.oracle.highest_number.get(task).copied().unwrap_or(0);
                 let attempt = AttemptId { task: *task, number };
+                let mut parts = self.oracle.ran.range((attempt, 0)..=(attempt, usize::MAX));
+                let lacked_room =
+                    parts.any(|(_, ran)| ran.ending.as_ref().is_some_and(|it| it.lacks_room));
+                assert!(
+                    !lacked_room || ending.reason != EndReason::NodeLost,
+                    "{task} fails for lack of room"
+                );
                 // A requeued task waits for its dependencies again, and those may have been requeued too.
                 let cannot_run = || {
                     let job = self.oracle.truth.jobs.get(&task.job).expect("its task has ended");
@@ -379,6 +414,8 @@ impl World {
         if let Some(ran) = self.oracle.ran.get_mut(&(attempt, machine)) {
             assert!(ran.closed.is_none(), "{attempt} was closed twice");
             ran.closed = Some(closed);
+        } else {
+            self.oracle.closed_early.insert((attempt, machine), closed);
         }
     }
 

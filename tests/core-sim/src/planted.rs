@@ -65,6 +65,13 @@ pub enum Plant {
     /// A recorded countdown omits the renewals since the last report.
     RenewalsNotRecorded,
     UnfencedVoterRecorded,
+    // Faults in the handling of data, which `data_tests` plants.
+    DatasetsAreNotEvicted,
+    StoppedJobsAreNotKept,
+    HandoversAreNotCounted,
+    /// The leader takes a setup for the command, whose time limit then seems to run.
+    SetupsAreNotReported,
+    FullDisksCountAsFailures,
 }
 
 impl Plant {

@@ -3,8 +3,8 @@
 use std::{borrow::Borrow, collections::BTreeMap};
 
 use drigs_core::model::{
-    IdempotencyKey, Job, JobId, PastUsage, Queue, QueueName, ShareKey, Task, TaskId, Worker,
-    WorkerId,
+    DatasetId, DatasetRecord, IdempotencyKey, Job, JobId, PastUsage, Queue, QueueName, ShareKey,
+    Task, TaskId, Worker, WorkerId,
 };
 use drigs_core::state::{Change, Counters, KeyUse, State, Table};
 
@@ -16,6 +16,7 @@ pub struct Store {
     pub queues: BTreeMap<QueueName, Queue>,
     pub keys: BTreeMap<IdempotencyKey, KeyUse>,
     pub shares: BTreeMap<ShareKey, PastUsage>,
+    pub datasets: BTreeMap<DatasetId, DatasetRecord>,
     pub counters: Counters,
 }
 
@@ -37,6 +38,7 @@ impl Store {
         write_table(&mut self.queues, changes.queues, &state.queues);
         write_table(&mut self.keys, changes.keys, &state.keys);
         write_table(&mut self.shares, changes.shares, &state.shares);
+        write_table(&mut self.datasets, changes.datasets, &state.datasets);
         self.counters = state.counters.clone();
     }
 
@@ -48,6 +50,7 @@ impl Store {
         state.queues.load(rows(&self.queues));
         state.keys.load(rows(&self.keys));
         state.shares.load(rows(&self.shares));
+        state.datasets.load(rows(&self.datasets));
         state.counters = self.counters.clone();
         state.rebuild();
         state

@@ -40,6 +40,15 @@ pub fn run(mut world: World) -> Coverage {
 
 /// Runs without faults until all jobs finish, then checks the final state.
 pub fn run_to_completion(mut world: World) -> Coverage {
+    finish_jobs(&mut world);
+    // Time for the last reports to be acknowledged.
+    world.run_until(world.now + 10 * MINUTE);
+    world.check_final_state();
+    world.coverage
+}
+
+/// Runs until all jobs have finished, for at most some hours.
+pub fn finish_jobs(world: &mut World) {
     let faults_ended = world.now;
     let latest = world.now + 4 * HOUR;
     let mut next_cleanup = world.now + 10 * MINUTE;
@@ -53,10 +62,6 @@ pub fn run_to_completion(mut world: World) -> Coverage {
             world.forget_lost_machines();
         }
     }
-    // Time for the last reports to be acknowledged.
-    world.run_until(world.now + 10 * MINUTE);
-    world.check_final_state();
-    world.coverage
 }
 
 pub fn env_number(name: &str) -> Option<u64> {

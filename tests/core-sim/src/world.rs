@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::data::DataEvent;
 use drigs_controller::workers::lease::Lease;
 use drigs_core::model::Millis;
 
@@ -32,6 +33,8 @@ pub struct World {
     /// Whether clients send new requests although the faults have stopped.
     pub keeps_submitting: bool,
     pub failover: Option<Failover>,
+    /// See [`World::with_data`].
+    pub has_data: bool,
     /// The shortest lease of any controller.
     pub lease: Lease,
     /// Whether controllers have different leases, as during a rolling restart that changes `--lease`.
@@ -87,6 +90,7 @@ pub enum SimEvent {
     Heal(usize),
     FollowerFails(usize),
     Failover(FailoverEvent),
+    Data(DataEvent),
 }
 
 impl World {
@@ -104,6 +108,7 @@ impl World {
             faults_stopped: false,
             keeps_submitting: false,
             failover: None,
+            has_data: false,
             lease,
             leases_differ: seed.is_multiple_of(4),
             log: Log::default(),
@@ -188,6 +193,7 @@ impl World {
                 let downtime = self.rng.between(SECOND, 40 * SECOND);
                 self.stop_follower(controller, downtime);
             }
+            SimEvent::Data(event) => self.on_data_event(event),
             SimEvent::Failover(event) => self.on_failover_event(event),
         }
     }

@@ -58,7 +58,7 @@ message!(Slice <=> Slice {
 message!(GpuGrant <=> GpuGrant { gpu, share: share_bytes });
 
 message!(Ending <=> Ending in "ending." {
-    reason, exit_code, signal, message, blameless, tail, metrics, results, is_final, cuda_code,
+    reason, exit_code, signal, message, blameless, tail, metrics, results, is_final, cuda_code, lacks_room,
     at: at_ms,
     ran_for: ran_for_ms,
 });

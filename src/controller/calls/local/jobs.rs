@@ -239,6 +239,9 @@ impl JobQueries {
                 (explanation, failed_task(job, &stored, None), stored.warning.clone())
             }
         };
+        self.replica.raft.read(|state| {
+            explanation.lines.iter_mut().for_each(|it| views::correct_file_advice(state, job, it))
+        });
         explanation.lines.extend(self.sessions.activities(job, index));
         explanation.lines.extend(warning.map(|it| format!("{WARNING_PREFIX}{it}")));
         if let (TaskState::Failed, Some((task, name))) = (explanation.state, failed) {

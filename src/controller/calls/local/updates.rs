@@ -2,7 +2,7 @@
 
 use crate::calls::replica::{Replica, invalid};
 use drigs_client::api::{ApiError, UpdateRequest, Updated};
-use drigs_core::model::{JobSpec, QueueName, WorkerName, check_queue, is_default};
+use drigs_core::model::{Attempt, JobSpec, Part, QueueName, WorkerName, check_queue, is_default};
 use drigs_core::scheduler;
 use drigs_core::state::{Command, State};
 
@@ -27,7 +27,16 @@ pub(super) async fn update_job(
         let beyond_quota = || scheduler::beyond_quota(state, &job.user, &spec);
         let infeasible = scheduler::infeasible(state, &spec).or_else(beyond_quota);
         let unknown = update.exclude.as_ref().and_then(|_| exclude_warning(state, &spec));
-        Ok::<_, ApiError>(infeasible.into_iter().chain(unknown).collect())
+        let is_longer = job.spec.time_limit.is_some_and(|old| spec.time_limit.is_none_or(|new| new > old));
+        let may_give_way = |attempt: &Attempt| {
+            let is_reserved = |it: &Part| state.rules().reserved_from(it.slice.worker, &job.user, state.counters.now).is_some();
+            attempt.is_before_command() && (attempt.lender.is_some() || attempt.parts.iter().any(is_reserved))
+        };
+        let mut attempts = state.tasks_of(id).filter_map(|(_, task)| task.attempt());
+        let late = (is_longer && spec.has_lead_time() && attempts.any(may_give_way)).then(|| {
+            String::from("its command has not begun, and its resources are reserved for others. If the new time limit would delay them, the job stops and waits again")
+        });
+        Ok::<_, ApiError>(infeasible.into_iter().chain(unknown).chain(late).collect())
     })?;
     let command = Box::new(Command::UpdateJob { job: id, update: Box::new(update), by });
     replica.propose(Command::Once { key, job: id, command }).await?;

@@ -141,6 +141,10 @@ pub struct Ending {
     #[serde(skip)]
     #[doc(hidden)]
     pub is_final: bool,
+    /// The attempt did not start, because the worker's disk had no room for it. The task tries other workers, and then waits.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[doc(hidden)]
+    pub lacks_room: bool,
     /// The package that caused this start failure, because it cannot use the worker's driver or GPUs. The state machine moves it
     /// to the job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -344,6 +348,10 @@ const DISPLAY_TEXTS: [(&str, &str); 6] = [
 ];
 
 impl Ending {
+    /// The start of the clause in which a worker says where it keeps the attempt's files.
+    #[doc(hidden)]
+    pub const FILES_REMAIN: &str = "the job's files remain on worker";
+
     pub fn new(reason: EndReason, at: Timestamp) -> Self {
         Ending {
             reason,
@@ -356,6 +364,7 @@ impl Ending {
             ran_for: None,
             metrics: None,
             is_final: false,
+            lacks_room: false,
             cuda_code: None,
             results: None,
         }

@@ -3,7 +3,7 @@
 use super::unavailable_gpus::unavailable_gpus;
 use crate::{
     model::{
-        Blocker, Condition, Job, JobId, Layout, Reservation, Sort as _, TaskId, TaskStatus,
+        Blocker, Condition, Job, JobId, Layout, Millis, Reservation, Sort as _, TaskId, TaskStatus,
         Timestamp, WaitReason, WorkerId, counted,
     },
     scheduler::{
@@ -52,10 +52,14 @@ impl Waiting<'_> {
                 vec![String::from("no worker has joined the cluster")]
             }
             WaitReason::NoWorkers => self.obstacles(),
-            WaitReason::Resources => {
-                [self.gang_needs(), self.time_conflicts(), self.obstacles(), self.holders()]
-                    .concat()
-            }
+            WaitReason::Resources => [
+                self.gang_needs(),
+                self.full_workers(),
+                self.time_conflicts(),
+                self.obstacles(),
+                self.holders(),
+            ]
+            .concat(),
             WaitReason::Priority => {
                 let summary = String::from(
                     "the job is waiting because the free resources go to jobs ahead in the queue",
@@ -159,9 +163,22 @@ impl Waiting<'_> {
             let retry = expected_time(*not_before, now);
             let why = last.as_ref().and_then(|ending| ending.display_message());
             let why = why.map_or(String::new(), |message| format!(": {message}"));
+            if last.as_ref().is_some_and(|it| it.lacks_room) {
+                return Some(format!("{task} waits for disk space, and tries again {retry}{why}"));
+            }
             Some(format!("{task} failed{ended} and will be retried {retry}{why}"))
         };
         state.requeued_awake(self.id).filter_map(line).take(MAX_LISTED).collect()
+    }
+
+    fn full_workers(&self) -> Vec<String> {
+        let line = |task: TaskId| {
+            let row = self.state.tasks.get(&task)?;
+            let TaskStatus::Queued { last: Some(last), .. } = &row.status else { return None };
+            let workers = last.lacks_room.then(|| names(self.state, &row.avoid))?;
+            Some(format!("{task} could not start on {workers}: {}", last.display_message()?))
+        };
+        self.state.requeued_awake(self.id).filter_map(line).take(MAX_LISTED).collect()
     }
 
     fn gang_needs(&self) -> Vec<String> {
@@ -224,7 +241,15 @@ impl Waiting<'_> {
         let advice = self.state.jobs.get(&job).and_then(|lender| {
             Terms::new(self.state, (lender, reserved.at), self.job, self.now).advice(&self.job.spec)
         });
-        [summary].into_iter().chain(advice).collect()
+        let spec = &self.job.spec;
+        // Whole minutes, with one to spare, so that the advice still holds when the user follows it.
+        let minutes = reserved.at.map_or(0, |at| at.since(self.now + spec.stop.grace).0 / 60_000);
+        let limit = Millis::from_secs(minutes.saturating_sub(1) * 60);
+        let shorter =
+            (limit > Millis(0) && spec.time_limit.is_none_or(|it| it > limit)).then(|| {
+                format!("with a time limit (-t) of at most {limit}, this job would end before then")
+            });
+        [summary].into_iter().chain(shorter).chain(advice).collect()
     }
 
     fn obstacles(&self) -> Vec<String> {
@@ -267,6 +292,12 @@ impl Waiting<'_> {
         lines.chain(more(holders.len(), "task(s) using resources that this job needs")).collect()
     }
 
+    fn is_before_command(&self, held: &Allocation) -> bool {
+        let job = self.state.jobs.get(&held.attempt.task.job);
+        let attempt = self.state.live_attempt(held.attempt).filter(|it| it.stop.is_none());
+        job.zip(attempt).is_some_and(|(job, it)| job.spec.has_lead_time() && it.is_before_command())
+    }
+
     fn holder(&self, (end, worker, held): &(Timestamp, WorkerId, Allocation)) -> String {
         let gpus = match held.resources.gpus.len() {
             0 => String::new(),
@@ -274,6 +305,9 @@ impl Waiting<'_> {
         };
         let end = match end.0 {
             u64::MAX => String::from("no time limit"),
+            _ if self.is_before_command(held) => {
+                format!("ends at most {} after its downloads and setup", end.since(self.now))
+            }
             _ => format!("ends {}", latest_time(*end, self.now)),
         };
         let (cpus, worker) = (counted(held.resources.cpus, "CPU"), names(self.state, [worker]));

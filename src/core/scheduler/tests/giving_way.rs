@@ -49,6 +49,40 @@ fn a_short_job_in_its_setup_gives_way_once_the_lender_can_start() {
 }
 
 #[test]
+fn an_attempt_that_gave_way_says_to_whom() {
+    for (cause, other) in [
+        ("end 1.0.1 ok", "job 2"),
+        ("book demo a for bob from 12:00:10 until 14:00:00", "reservation demo"),
+    ] {
+        let mut lab = borrowed("", "limit 5s");
+        assert!(lab.run("explain 2").contains("ends at most 35s after its downloads and setup"));
+        run(&mut lab, &format!("{cause}\nfollow\nend 3.0.1 PREEMPTED"));
+        let task = lab.world.state.tasks.get(&TaskId { job: JobId(3), index: 0 }).unwrap();
+        assert!(format!("{task:?}").contains(&format!("gave way to {other} before")), "{task:?}");
+    }
+}
+
+#[test]
+fn a_task_without_room_tries_every_worker_and_never_fails() {
+    let mut lab = fixture("level 21\nworker a cpus 1\nworker b cpus 2\nworker c cpus 4\njob large");
+    let (task, mut tried) = (TaskId { job: JobId(1), index: 0 }, Vec::new());
+    for number in 1..=40 {
+        run(&mut lab, "+10m\nfollow");
+        tried.push(
+            lab.world.state.tasks.get(&task).unwrap().attempt().unwrap().parts[0].slice.worker.0,
+        );
+        run(&mut lab, &format!("end 1.0.{number} NODE_LOST no-room"));
+        let has_tried_all = number > 1 && number % 3 == 1;
+        assert_eq!(
+            lab.run("explain 1").contains("waits for disk space"),
+            has_tried_all,
+            "{tried:?}"
+        );
+    }
+    assert!(tried.chunks_exact(3).all(|round| (1..=3).all(|it| round.contains(&it))), "{tried:?}");
+}
+
+#[test]
 fn a_command_that_has_begun_is_not_stopped() {
     let mut lab = borrowed("", "limit 5m");
     assert_eq!(preempted(&mut lab, "stage command 3.0.1\nend 1.0.1 ok"), [""; 0]);

@@ -372,6 +372,7 @@ impl State {
             metrics: None,
             results,
             cuda_code: None,
+            lacks_room: ending.lacks_room && level >= STAGES_LEVEL,
             ..ending
         };
         let failed = !has_command_succeeded(&ending, level);
@@ -458,6 +459,9 @@ impl State {
         if sleeps {
             let message = Some(String::from(crate::model::Sleep::MESSAGE));
             ending = Ending { message, ..Ending::new(EndReason::Preempted, ending.at) };
+        }
+        if let Some(cause) = self.why_it_gave_way(id.task.job, &attempt).filter(|_| !succeeded) {
+            ending.append_message(&cause);
         }
         let tries_elsewhere = self.is_refusal(&ending) && std::mem::take(&mut ending.blameless);
         let cannot_start = self.is_refusal(&ending)
@@ -668,6 +672,17 @@ fn next_retry(
             return Some(now);
         }
         Some(StopReason::Preempted | StopReason::GangFailed) | None => {}
+    }
+    if ending.lacks_room {
+        let full =
+            attempt.parts.iter().filter(is_worker_fault).map(|it| it.slice.worker).into_set();
+        // The scheduler returns to an avoided worker only when no other is left. The task then waits before its next round.
+        if full.is_subset(&task.avoid) {
+            task.avoid = full;
+            return Some(now + backoff(task.attempts - 1, 10_000, 600_000));
+        }
+        task.avoid.extend(full);
+        return Some(now);
     }
     let port_taken = level >= GANGS && ending.reason == EndReason::Rendezvous;
     if ending.is_clusters_fault() || port_taken {

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::model::{AttemptId, AttemptStage, Job, PartStatus, TaskStatus, WorkerId};
+use crate::level::STAGES_LEVEL;
+use crate::model::{
+    Attempt, AttemptId, AttemptStage, Job, JobId, PartStatus, StopReason, TaskStatus, WorkerId,
+};
 use crate::state::{Outcome, Rejection, State};
 
 impl State {
@@ -23,6 +26,23 @@ impl State {
         }
         self.put_task(id.task, task);
         Ok(Vec::new())
+    }
+
+    /// Names the job or the reservation for which an attempt was stopped before its command.
+    pub(super) fn why_it_gave_way(&self, id: JobId, attempt: &Attempt) -> Option<String> {
+        let gave_way = attempt.stop == Some(StopReason::Preempted)
+            && self.counters.feature_level >= STAGES_LEVEL
+            && !attempt.prefetched
+            && attempt.is_before_command();
+        let job = gave_way.then(|| self.jobs.get(&id))??;
+        let end = job.spec.max_run_time().map(|length| self.now() + length);
+        let reservation = attempt.parts.iter().find_map(|part| {
+            let (name, from) =
+                self.rules().reserved_from(part.slice.worker, &job.user, self.now())?;
+            end.is_none_or(|end| end > from).then(|| format!("reservation {name}"))
+        });
+        let other = reservation.or(attempt.lender.map(|job| format!("job {job}")))?;
+        Some(format!("it gave way to {other} before its command began, which uses no retry"))
     }
 
     /// Replaces the job's warning, because its outcome still says that the files are on the worker.

@@ -128,6 +128,7 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
             let attempt = words.parse();
             let (worker, epoch) = part(&mut words, state, attempt);
             let mut ending = ending(&mut words);
+            ending.lacks_room = words.take("no-room");
             ending.ran_for = words.take("ran").then(|| words.millis());
             if words.take("result") {
                 let values = [(words.parse(), words.parse())].into();

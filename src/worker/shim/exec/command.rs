@@ -21,15 +21,11 @@ use rustix::{
 };
 
 use super::connection::{READ_BYTES, if_ready};
-use crate::{
-    attempt_dir::Launch,
-    driver::docker::ExecProcesses,
-    shim::{
-        start::{self, Main, StartError, Stdio},
-        tree,
-    },
-    system::sys::{self, Reaped, SingleThreaded, WaitStatus},
-};
+use crate::data::attempt_dir::Launch;
+use crate::shim::start::{self, Main, StartError, Stdio};
+use crate::shim::tree;
+use crate::system::docker::ExecProcesses;
+use crate::system::sys::{self, Reaped, SingleThreaded, WaitStatus};
 use drigs_client::api::exec::{ExecRequest, ExitStatus, Frame, STDIN_WINDOW, Terminal};
 use drigs_core::model::submit_context::{SCRIPT, Variables};
 

@@ -4,14 +4,10 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Signal, getppid};
 
-use crate::{
-    attempt_dir::Launch,
-    shim::scope::Scope,
-    system::{
-        process::{self, Process, Stat, read_kernel_file},
-        sys,
-    },
-};
+use crate::data::attempt_dir::Launch;
+use crate::shim::scope::Scope;
+use crate::system::process::{self, Process, Stat, read_kernel_file};
+use crate::system::sys;
 use drigs_core::model::Sort as _;
 
 /// The signal with which `drigs exec` and SSH sessions restart the timer. Its default action is to do nothing.

@@ -16,12 +16,9 @@ use super::{
     ssh,
     step::signal_steps,
 };
-use crate::{
-    attempt_dir::{AttemptDir, Launch},
-    driver::{docker::Contained, env::INTERACTIVE},
-    shim::start,
-    system::{process::Process, sys::SingleThreaded},
-};
+use crate::data::attempt_dir::{AttemptDir, Launch};
+use crate::shim::start;
+use crate::system::{docker::Contained, env::INTERACTIVE, process::Process, sys::SingleThreaded};
 use drigs_client::api::exec::{ExecRequest, ExitStatus, Frame, SignalRequest};
 
 /// Name of the Unix socket in an attempt's directory to which the worker daemon sends `drigs exec` requests.

@@ -15,12 +15,10 @@ use super::{
     idle::IdleTimer,
     session::{Session, detach},
 };
-use crate::{
-    attempt_dir::{AttemptDir, Launch},
-    driver::docker::stdio_flags,
-    shim::start::{self, Main, StartError},
-    system::sys::{self, SingleThreaded},
-};
+use crate::data::attempt_dir::{AttemptDir, Launch};
+use crate::shim::start::{self, Main, StartError};
+use crate::system::docker::stdio_flags;
+use crate::system::sys::{self, SingleThreaded};
 use drigs_client::api::exec::{ATTACH_TIMEOUT, EXEC_FAILED, ExitStatus, RECONNECT_TIMEOUT};
 use drigs_client::telemetry::print_stderr;
 

@@ -784,6 +784,7 @@ fn outcome() -> Ending {
         tail: None,
         ran_for: None,
         is_final: false,
+        lacks_room: false,
         cuda_code: None,
         metrics: None,
         results: None,

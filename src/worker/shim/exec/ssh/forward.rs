@@ -18,17 +18,12 @@ use tokio::{net::TcpStream, sync::Notify};
 use tokio_util::either::Either;
 
 use super::{channel, wait};
-use crate::{
-    attempt_dir::Launch,
-    launcher::descriptors,
-    shim::start,
-    stream::port,
-    system::{
-        account::switch_user,
-        process::Process,
-        sys::{self, SingleThreaded, error_text},
-    },
-};
+use crate::data::attempt_dir::Launch;
+use crate::shim::{port, start};
+use crate::system::account::switch_user;
+use crate::system::descriptors;
+use crate::system::process::Process;
+use crate::system::sys::{self, SingleThreaded, error_text};
 use drigs_client::telemetry::print_stderr;
 
 pub enum Destination {

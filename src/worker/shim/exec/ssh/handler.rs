@@ -16,7 +16,7 @@ use super::{
     forward::{self, Destination},
     session::{self, Control, Program},
 };
-use crate::{attempt_dir::Launch, system::process::Process};
+use crate::{data::attempt_dir::Launch, system::process::Process};
 use drigs_client::api::exec::{SFTP_AT_HOME, Terminal};
 use drigs_client::telemetry::print_stderr;
 

@@ -15,14 +15,10 @@ use tokio::net::unix::pipe::{Receiver, Sender};
 use tokio_util::task::TaskTracker;
 
 use super::{handler::Handler, wait};
-use crate::{
-    attempt_dir::Launch,
-    shim::{exec::command::Command, start::StartError},
-    system::{
-        process::Process,
-        sys::{self, SingleThreaded},
-    },
-};
+use crate::data::attempt_dir::Launch;
+use crate::shim::{exec::command::Command, start::StartError};
+use crate::system::process::Process;
+use crate::system::sys::{self, SingleThreaded};
 use drigs_client::api::exec::EXEC_FAILED;
 use drigs_client::telemetry::print_stderr;
 

@@ -22,17 +22,11 @@ use super::{
     channel::{self, STDERR},
     sftp, wait,
 };
-use crate::{
-    attempt_dir::Launch,
-    shim::{
-        exec::{
-            command::{Command, Pipes},
-            connection::READ_BYTES,
-        },
-        start::StartError,
-    },
-    system::sys::SingleThreaded,
-};
+use crate::data::attempt_dir::Launch;
+use crate::shim::exec::command::{Command, Pipes};
+use crate::shim::exec::connection::READ_BYTES;
+use crate::shim::start::StartError;
+use crate::system::sys::SingleThreaded;
 use drigs_client::api::exec::{ExecRequest, ExitStatus, Terminal};
 use drigs_client::telemetry::print_stderr;
 

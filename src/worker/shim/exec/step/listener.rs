@@ -14,17 +14,11 @@ use super::{
     session::{self, Job},
     sockets::{NEW_STEP_SOCKET, signal_steps},
 };
-use crate::{
-    attempt_dir::{AttemptDir, DataDir, Launch},
-    shim::{
-        exec::{connection::accept, session::JOB_ENDED},
-        start, tree,
-    },
-    system::{
-        process::Process,
-        sys::{self, SingleThreaded},
-    },
-};
+use crate::data::attempt_dir::{AttemptDir, DataDir, Launch};
+use crate::shim::exec::{connection::accept, session::JOB_ENDED};
+use crate::shim::{start, tree};
+use crate::system::process::Process;
+use crate::system::sys::{self, SingleThreaded};
 use drigs_client::api::exec::{ExitStatus, Frame, SignalRequest};
 use drigs_client::api::step::LOCAL_SOCKET;
 

@@ -10,7 +10,7 @@ use std::{
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
-use crate::{attempt_dir::AttemptDir, system::process::Process};
+use crate::{data::attempt_dir::AttemptDir, system::process::Process};
 use drigs_client::api::step::{Event, Share, usable_cpus};
 use drigs_core::model::AllocatedNode;
 

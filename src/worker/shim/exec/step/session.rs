@@ -15,21 +15,13 @@ use rustix::{
 };
 
 use super::{reservations, sockets::socket_name, tasks::Tasks};
-use crate::{
-    attempt_dir::{AttemptDir, DataDir, Launch},
-    connection::contact,
-    shim::{
-        exec::{
-            connection::{Connection, accept},
-            session::{FLUSH_TIMEOUT, JOB_ENDED, KILL_AFTER, detach},
-        },
-        start,
-    },
-    system::{
-        clock::BootTime,
-        sys::{self, SingleThreaded},
-    },
-};
+use crate::data::attempt_dir::{AttemptDir, DataDir, Launch};
+use crate::data::contact;
+use crate::shim::exec::connection::{Connection, accept};
+use crate::shim::exec::session::{FLUSH_TIMEOUT, JOB_ENDED, KILL_AFTER, detach};
+use crate::shim::start;
+use crate::system::clock::BootTime;
+use crate::system::sys::{self, SingleThreaded};
 use drigs_client::api::exec::{Frame, SignalRequest};
 use drigs_client::api::step::{Channel, Event, Instruction, Start};
 use drigs_core::model::{AllocatedNode, Millis};

@@ -4,7 +4,7 @@ use std::{fs, io::Write as _, os::unix::net::UnixStream};
 
 use uuid::Uuid;
 
-use crate::attempt_dir::AttemptDir;
+use crate::data::attempt_dir::AttemptDir;
 use drigs_client::api::exec::{ExecRequest, Frame, SignalRequest};
 
 /// Name of the Unix socket in an attempt's directory to which the worker daemon sends requests for new steps.

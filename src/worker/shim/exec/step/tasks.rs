@@ -8,17 +8,13 @@ use std::{
 use bytes::Bytes;
 use rustix::{event::PollFd, process::Signal};
 
-use crate::{
-    attempt_dir::{AttemptDir, Launch},
-    driver::{apptainer, docker::ExecProcesses},
-    shim::{
-        exec::command::{Command, FINAL_READS, OUTPUT_GRACE, Pipes},
-        stop_signal::{self, Delivery},
-        tree,
-    },
-    system::process::Stat,
-    system::sys::{self, Reaped, SingleThreaded, WaitStatus},
-};
+use crate::data::attempt_dir::{AttemptDir, Launch};
+use crate::shim::exec::command::{Command, FINAL_READS, OUTPUT_GRACE, Pipes};
+use crate::shim::stop_signal::{self, Delivery};
+use crate::shim::{apptainer, tree};
+use crate::system::docker::ExecProcesses;
+use crate::system::process::Stat;
+use crate::system::sys::{self, Reaped, SingleThreaded, WaitStatus};
 use drigs_client::api::exec::{ExecRequest, ExitStatus};
 use drigs_client::api::step::{Event, INPUT_WINDOW, MAX_TASKS_PER_NODE, OutputStream, Start, Task};
 use drigs_core::model::submit_context::SCRIPT;

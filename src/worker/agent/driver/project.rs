@@ -1,0 +1,79 @@
+//! Decides where an attempt's results file, cache, environment and datasets are on this worker.
+
+use std::{collections::BTreeMap, path::Path};
+
+use super::Work;
+use crate::data::cache::{self, Kind};
+use crate::data::settings::setup::{ENV_DIR, Entry, JobDirs, LocalDataset, Setup};
+use crate::data::{datasets, results};
+use crate::system::programs;
+use crate::{data::attempt_dir::DataDir, system::account::Account};
+use drigs_core::model::{Assignment, Collect as _, UserName};
+
+/// Returns the attempt's directories and setup, and adds their variables and mounts to `work`. `owners` has the accounts of the
+/// users whose commands fill the job's datasets. A job `in_apptainer` always has a setup, in which it gets its image.
+pub fn plan(
+    data: &DataDir,
+    assignment: &Assignment,
+    owners: &BTreeMap<UserName, Option<Account>>,
+    in_apptainer: bool,
+    work: &mut Work,
+) -> (JobDirs, Option<Box<Setup>>) {
+    let (spec, dir) = (&assignment.spec, data.attempt(assignment.attempt));
+    let (project, in_container) = (spec.project(), spec.uses_container());
+    let results_file = results::path(&dir, in_container || work.account.is_some());
+    let seen = match results_file.parent().filter(|_| in_container) {
+        Some(outside) => {
+            work.volumes.insert(text(outside), results::CONTAINER_DIR.to_owned());
+            Path::new(results::CONTAINER_DIR).join(results::FILE)
+        }
+        None => results_file.clone(),
+    };
+    work.variables.insert(results::VARIABLE.to_owned(), text(&seen));
+
+    let user = assignment.user.as_ref().filter(|_| in_container || project.environment.is_some());
+    let cache = user.map(|user| Entry::of_user(data, user));
+    work.cache = cache.as_ref().map(|it| text(it.path()));
+
+    let mut local = Vec::new();
+    for (used, dataset) in
+        project.datasets.iter().filter_map(|it| Some((it, it.resolved.as_ref()?)))
+    {
+        let outside = text(&datasets::path(data, dataset));
+        let seen = used.dir.clone().filter(|_| used.link().is_none()).unwrap_or(outside.clone());
+        work.volumes.insert(outside, format!("{seen}:ro"));
+        work.variables.insert(used.variable(), seen);
+        local.push(LocalDataset::new(data, dataset, owners.get(&dataset.id.owner).cloned()));
+    }
+    let setup = (project.needs_setup() || in_apptainer).then(|| Setup {
+        datasets: local,
+        cuda: None,
+        dir: dir.path().join(ENV_DIR),
+        environment: project.environment.clone(),
+        programs: programs::all().map(|(it, path)| (it.program().to_owned(), path)).into_map(),
+        command: project.setup.clone(),
+        git: project.git.clone().filter(|it| {
+            it.history.is_some() && project.environment.is_some() && spec.working_dir.is_none()
+        }),
+    });
+    let volumes = spec.container.iter().flat_map(|it| it.volumes.keys().cloned()).collect();
+    (JobDirs { account: work.account.clone(), results_file, cache, volumes }, setup.map(Box::new))
+}
+
+/// Returns the cache entries that an attempt may use. For a container, those include all of its user's images. Blocks.
+pub fn caches(data: &DataDir, Assignment { spec, user, .. }: &Assignment) -> Vec<Entry> {
+    let mut entries = Vec::from_iter(datasets::entries(data, spec));
+    let in_container = spec.uses_container();
+    if let Some(user) =
+        user.as_ref().filter(|_| in_container || spec.project().environment.is_some())
+    {
+        let images = in_container.then(|| cache::list(data, Kind::Images)).into_iter().flatten();
+        entries.extend(images.filter(|it| it.has_owner(user.as_str())));
+        entries.push(Entry::of_user(data, user));
+    }
+    entries
+}
+
+fn text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
+}

@@ -1,0 +1,380 @@
+//! Converts an attempt that the leader assigned to this worker into the command, environment and limits with which its job starts.
+
+mod batch;
+mod scratch;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
+
+use self::{batch::StepPreparer, scratch::ScratchPlanner};
+use super::cgroups::Groups;
+use super::config::Config;
+use super::driver::{self, Limits, Work, apptainer, docker, gang, gpu_env::Visibility, native};
+use super::gpu::{Gpus, guard::Mode};
+use super::staging::Staged;
+use super::{health::Health, startup::find_cgroups};
+use crate::data::attempt_dir::{DataDir, Launch, outcome_now};
+use crate::data::datasets;
+use crate::data::settings::apptainer::Apptainer;
+use crate::data::settings::checkpoints::{self, Checkpoints};
+use crate::data::settings::setup;
+use crate::system::account::{Account, Accounts, Refusal, RunAs};
+use crate::system::cgroup::reserved_memory;
+use crate::system::env::{INTERACTIVE, SERVICE_PORT, SERVICE_PREFIX};
+use crate::system::{self, machine, nccl};
+use drigs_client::api::services::path_prefix;
+use drigs_core::model::{
+    Assignment, Backend, Bytes, Capabilities, CudaVersion, DatasetSource, EndReason, Ending, Files,
+    LostAfter, Millis, UserName,
+};
+
+pub struct LaunchBuilder {
+    pub docker: docker::Monitor,
+    apptainer: Option<Apptainer>,
+    pub groups: Arc<Groups>,
+    config: Arc<Config>,
+    dir: DataDir,
+    accounts: Accounts,
+    steps: StepPreparer,
+    scratch: ScratchPlanner,
+    cluster: String,
+    /// The cluster's [protection](drigs_core::model::Settings::protection) setting, once a leader has sent it.
+    protection: Option<bool>,
+    /// The address that this worker advertises to other workers.
+    own_address: Option<IpAddr>,
+    /// Maximum time between the stop signal and SIGKILL when a job is stopped because the worker lost contact with the leader.
+    /// The limit ensures that the job is gone before the controllers restart it elsewhere.
+    max_lost_grace: Millis,
+}
+
+impl LaunchBuilder {
+    pub async fn new(config: Arc<Config>, dir: DataDir, docker: docker::Monitor) -> Self {
+        LaunchBuilder {
+            docker,
+            apptainer: find_apptainer(!matches!(config.run_as, RunAs::Agent)).await,
+            groups: find_cgroups(&dir, config.limits).await,
+            accounts: Accounts::new(config.name.clone(), config.run_as.clone()),
+            steps: StepPreparer::new(dir.clone(), config.ways.clone()),
+            scratch: ScratchPlanner::probe(&dir),
+            config,
+            dir,
+            own_address: None,
+            cluster: String::new(),
+            protection: None,
+            max_lost_grace: Millis(0),
+        }
+    }
+
+    /// Stores this worker's address when a session with the leader begins, and derives a grace period from the heartbeat timeout
+    /// (`lease`).
+    ///
+    /// A job that is stopped because the worker has lost contact gets at most half of the heartbeat timeout to exit. It has thus
+    /// ended before the controllers give up on the worker, which they do after twice the heartbeat timeout.
+    pub fn begin_session(&mut self, own_address: IpAddr, lease: Millis) {
+        self.own_address = Some(own_address);
+        self.max_lost_grace = Millis(lease.0 / 2);
+    }
+
+    pub async fn set_cluster(&mut self, cluster: &str, protection: bool) {
+        cluster.clone_into(&mut self.cluster);
+        if self.protection.replace(protection) != Some(protection) {
+            self.limit_all_jobs().await;
+        }
+    }
+
+    /// Returns the memory on offer to jobs.
+    pub fn memory(&self) -> Bytes {
+        self.config.memory
+            - if self.protection == Some(true) { self.config.reserved_memory } else { Bytes(0) }
+    }
+
+    /// Keeps cgroups that work, because the shortage that made a job fail to start can also make the detection fail.
+    pub async fn repair_cgroups(&mut self) {
+        let groups = self.groups.clone();
+        if drigs_client::spawn_blocking(move || groups.is_broken()).await.unwrap_or(false) {
+            self.groups = find_cgroups(&self.dir, self.config.limits).await;
+        }
+        self.limit_all_jobs().await;
+    }
+
+    pub async fn limit_all_jobs(&mut self) {
+        // Jobs without a request may use what a low `--memory` does not offer.
+        let unreserved = machine::memory().map_or(Bytes(0), |it| it - reserved_memory(it));
+        let limits = (self.protection == Some(true) && self.config.limits)
+            .then(|| (self.memory().max(unreserved), self.config.cpus));
+        let (groups, dir) = (Groups::clone(&self.groups), self.dir.clone());
+        if let Ok(groups) =
+            drigs_client::spawn_blocking(move || groups.limit_all(dir.root(), limits)).await
+        {
+            self.groups = Arc::new(groups);
+        }
+    }
+
+    pub fn backends(&self) -> BTreeSet<Backend> {
+        let mut backends = BTreeSet::from([Backend::Native, Backend::Distributed]);
+        let has_runtime = self.docker.current().is_some() || self.apptainer.is_some();
+        backends.extend(has_runtime.then_some(Backend::Docker));
+        backends
+    }
+
+    pub fn capabilities(&self) -> Capabilities {
+        let apptainer = self.apptainer.as_ref().map(|_| Capabilities::APPTAINER);
+        system::programs::capabilities() | Capabilities::PREPARATION | apptainer.unwrap_or_default()
+    }
+
+    /// Builds the command, environment and limits with which an assigned attempt starts. If the attempt cannot start here, returns
+    /// the failure to report. That happens, for example, if it was scheduled before the controllers learned that a GPU or Docker is
+    /// gone.
+    pub async fn build(
+        &mut self,
+        assignment: &Assignment,
+        staged: Option<&Staged>,
+        gpus: &Gpus,
+        health: &mut Health,
+    ) -> Result<Launch, Ending> {
+        let Assignment { attempt, spec, slice, .. } = assignment;
+        // The programs may depend on what a prolog sets up for the job.
+        if attempt.is_preparation()
+            && (self.config.hooks.prolog.is_some()
+                || !crate::agent::attempts::preparations::needs_programs(spec))
+        {
+            return Err(outcome_now(EndReason::Success, "the data is downloaded"));
+        }
+        if let Some(gpu) = gpus.removed(&slice.gpus) {
+            return Err(outcome_now(EndReason::NodeLost, &format!("{gpu} was removed")));
+        }
+        if let Some(cause) = gpus.obstacle(&slice.gpus) {
+            return Err(outcome_now(EndReason::NodeLost, &cause));
+        }
+        let mut work = self.work(assignment);
+        match staged {
+            Some(staged) => self.use_staged(&mut work, staged),
+            None => work.account = self.account(assignment, health).await?,
+        }
+        work.account
+            .iter_mut()
+            .filter(|_| !slice.gpus.is_empty())
+            .for_each(|it| gpus.add_device_groups(it));
+        if let Some(outcome) = gang::obstacle(assignment, work.gang.as_ref()) {
+            return Err(outcome);
+        }
+        // The next attempt gets another port, and this outcome uses no retry.
+        let is_chosen = spec.remote().ports.is_empty() && assignment.node == 0;
+        if let Some(port) = spec.remote().service_port(*attempt).filter(|_| is_chosen)
+            && gang::is_in_use(port)
+        {
+            let message = format!("the service's port {port} is already in use");
+            return Err(outcome_now(EndReason::Rendezvous, &message));
+        }
+        let owners = self.dataset_owners(assignment).await?;
+        let container = spec.container.as_deref().filter(|_| spec.uses_container());
+        let docker = container.filter(|it| !it.is_path()).and_then(|_| self.docker.current());
+        let in_apptainer = container.is_some() && docker.is_none();
+        let (dirs, mut setup) =
+            driver::project::plan(&self.dir, assignment, &owners, in_apptainer, &mut work);
+        let portion = work.gang.as_ref().map(gang::Gang::portion);
+        if let Some(steps) = &spec.batch().steps {
+            // The job starts its own processes, so it gets no ranks and no rendezvous address.
+            work.gang = None;
+            let controllers = staged.map(|it| it.controllers.as_slice()).unwrap_or_default();
+            let prepared = self.steps.prepare(&mut work, assignment, steps, controllers);
+            prepared.map_err(|error| {
+                let message =
+                    format!("cannot prepare the job's connection to the cluster: {error:#}");
+                health.start_failed(*attempt, &message);
+                outcome_now(EndReason::NodeLost, &message)
+            })?;
+        }
+        // Restrict the job to its own GPUs where possible, which changes their indices inside the job.
+        let snapshot = gpus.now();
+        if let Some(setup) = &mut setup {
+            let driver = CudaVersion::of_worker(&self.config.labels).or(snapshot.cuda);
+            let own =
+                snapshot.gpus.iter().filter(|gpu| slice.gpus.iter().any(|it| it.gpu == gpu.uuid));
+            let target = setup::CudaTarget {
+                gpus: own.cloned().collect(),
+                driver,
+                min_cuda: spec.project().min_cuda,
+            };
+            setup.cuda = Some(target)
+                .filter(|it| !it.gpus.is_empty() && it.min_cuda != Some(CudaVersion::NONE));
+        }
+        let is_enforced = self.config.vram_guard == Mode::Enforce;
+        let minors = snapshot.minors_of(&work.gpus).filter(|_| is_enforced);
+        let is_restricted = docker.is_some()
+            || minors.is_some_and(|minors| self.groups.restrict_gpus(*attempt, &minors));
+        let visible = if is_restricted { Visibility::OwnGpus } else { Visibility::AllGpus };
+        work.gpu_indices = self.config.gpu_ids.indices(&work.gpus, &snapshot, visible);
+
+        let has_gpus = self.config.gpus.is_real();
+        let apptainer =
+            self.apptainer.as_ref().map(|it| apptainer::settings(it, &self.dir, &work, has_gpus));
+        let mut launch = match container {
+            Some(container) => {
+                let mut container = container.clone();
+                container
+                    .volumes
+                    .extend(staged.iter().flat_map(|it| it.directories.volumes.clone()));
+                match (docker, apptainer) {
+                    (Some(docker), _) => docker
+                        .with_process_limit(self.groups.process_limit(work.cpus))
+                        .launch(&work, &container),
+                    (None, Some(settings)) => apptainer::launch(settings, &work, container),
+                    (None, None) if container.is_path() => {
+                        let message = "the image is a path, and the worker has no usable Apptainer";
+                        return Err(outcome_now(EndReason::StartFailed, message));
+                    }
+                    (None, None) => {
+                        let message = "Docker is not responding on the worker";
+                        return Err(outcome_now(EndReason::NodeLost, message));
+                    }
+                }
+            }
+            None => {
+                let apptainer = apptainer.filter(|_| work.steps.is_some()).map(Box::new);
+                Launch { apptainer, ..native::launch(&work) }
+            }
+        };
+        if let Some(checkpoints) = &mut launch.checkpoints
+            && let Some(dir) = staged.and_then(|it| it.plan.checkpoint_dir.as_ref())
+        {
+            checkpoints.outside = Some(dir.to_string_lossy().into_owned());
+        }
+        if let Some(staged) = staged.filter(|it| !it.checkpoint_notices.is_empty()) {
+            let text = staged.checkpoint_notices.join("\n").replace('\0', "");
+            launch.env.insert(checkpoints::NOTICES.to_owned(), text);
+        }
+        if container.is_none() && work.gang.is_some() {
+            nccl::mark_default(&mut launch.env, &work.env);
+        }
+        launch.portion = portion;
+        (launch.dirs, launch.setup) = (Some(Box::new(dirs)), setup);
+        launch.stdio = batch::stdio_files(assignment, &work, &launch)
+            .map_err(|message| outcome_now(EndReason::StartFailed, &message))?;
+        if spec.remote().interactive && !launch.is_standby() {
+            launch.env.insert(INTERACTIVE.to_owned(), String::from("1"));
+        }
+        launch.run_lease = assignment.run_lease;
+        if self.protection == Some(true) {
+            launch.scratch = self.scratch.plan(&self.cluster, spec, &launch);
+        }
+        if !attempt.is_preparation() {
+            launch.hooks = self.config.hooks.clone();
+        }
+        Ok(self.groups.confine(launch))
+    }
+
+    /// Looks up the Unix account that a job runs as. If the lookup fails, returns the failure to report for the attempt.
+    pub async fn account(
+        &mut self,
+        assignment: &Assignment,
+        health: &mut Health,
+    ) -> Result<Option<Account>, Ending> {
+        self.accounts.of(assignment.user.as_ref()).await.map_err(|refusal| match refusal {
+            Refusal::Never(error) => outcome_now(EndReason::StartFailed, &error),
+            Refusal::NotNow(error) => {
+                health.start_failed(assignment.attempt, &error);
+                outcome_now(EndReason::NodeLost, &error)
+            }
+        })
+    }
+
+    /// Looks up the accounts as which the job's datasets are filled. A dataset that is complete needs none.
+    async fn dataset_owners(
+        &mut self,
+        assignment: &Assignment,
+    ) -> Result<BTreeMap<UserName, Option<Account>>, Ending> {
+        let mut owners = BTreeMap::new();
+        let all = assignment.spec.project().datasets.iter().flat_map(|it| &it.resolved);
+        for dataset in all.filter(|it| matches!(it.source, DatasetSource::Command(_))) {
+            let entry = datasets::entry(&self.dir, dataset);
+            match self.accounts.of(Some(&dataset.id.owner)).await {
+                Ok(account) => _ = owners.insert(dataset.id.owner.clone(), account),
+                Err(_) if entry.as_ref().and_then(setup::Entry::completed_at).is_some() => {}
+                Err(Refusal::Never(cause) | Refusal::NotNow(cause)) => {
+                    let message =
+                        format!("cannot fill the dataset {} as its owner: {cause}", dataset.id);
+                    return Err(outcome_now(EndReason::StartFailed, &message));
+                }
+            }
+        }
+        Ok(owners)
+    }
+
+    /// Updates a job's start settings to use the local directories into which its input data was downloaded.
+    fn use_staged(&self, work: &mut Work, Staged { plan, directories, .. }: &Staged) {
+        work.account.clone_from(&plan.account);
+        if directories.is_private {
+            work.working_dir =
+                Some(self.dir.attempt(work.attempt).files().to_string_lossy().into_owned());
+            // The files are already downloaded. An entry without an archive tells the Docker driver to mount their directory.
+            work.files = Some(Files { packed: None, ..Files::new(bytes::Bytes::new()) });
+        }
+        if let Some(checkpoints) = &mut work.checkpoints
+            && directories.checkpoint_dir.is_some()
+        {
+            checkpoints.dir.clone_from(&directories.checkpoint_dir);
+        }
+    }
+
+    fn work(&self, assignment: &Assignment) -> Work {
+        let Assignment { spec, slice, .. } = assignment;
+        let mut env = spec.env.clone();
+        let (sweep, index) = (spec.sweep.as_deref(), assignment.attempt.task.index);
+        env.extend(sweep.into_iter().flat_map(|sweep| sweep.values(index)));
+        let port = spec.remote().service_port(assignment.attempt);
+        env.extend(port.map(|port| (SERVICE_PORT.to_owned(), port.to_string())));
+        if let (Some(service), Some(user)) = (&spec.remote().service, &assignment.user) {
+            env.insert(SERVICE_PREFIX.to_owned(), path_prefix(user, &service.name));
+        }
+        Work {
+            attempt: assignment.attempt,
+            epoch: slice.epoch,
+            worker: self.config.name.to_string(),
+            user: assignment.user.as_ref().map(ToString::to_string),
+            account: None,
+            argv: sweep
+                .map_or_else(|| spec.command.clone(), |sweep| sweep.command(&spec.command, index)),
+            env,
+            working_dir: spec.working_dir.clone(),
+            files: None,
+            gpus: slice.gpus.iter().map(|grant| grant.gpu.to_string()).collect(),
+            gpu_indices: None,
+            vram: slice.gpus.iter().find_map(|grant| grant.share),
+            cpus: slice.cpus,
+            memory: slice.memory,
+            limits: Limits {
+                time: spec.time_limit,
+                lost_after: match assignment.lost_after {
+                    LostAfter::After(length) => Some(length),
+                    LostAfter::Keep => None,
+                },
+                stop_signal: spec.stop.signal,
+                grace: spec.stop.grace,
+                lost_grace: spec.stop.grace.min(self.max_lost_grace),
+                log: self.config.log_limit,
+                stall: spec.distribution.as_ref().and_then(|it| it.stall_after),
+            },
+            checkpoints: Checkpoints::of(assignment),
+            gang: gang::Gang::of(assignment, self.own_address),
+            steps: None,
+            variables: BTreeMap::new(),
+            volumes: BTreeMap::new(),
+            cache: None,
+        }
+    }
+}
+
+async fn find_apptainer(for_other_users: bool) -> Option<Apptainer> {
+    let probed = drigs_client::spawn_blocking(move || apptainer::probe(for_other_users)).await;
+    let (found, result) = probed.ok()??;
+    let program = found.program.display();
+    match &result {
+        Ok(()) => tracing::info!(%program, "Apptainer is available"),
+        Err(error) => tracing::warn!(%program, %error, "cannot use Apptainer (see `drigs doctor`)"),
+    }
+    result.ok().map(|()| found)
+}

@@ -1,0 +1,59 @@
+//! Chooses an attempt's [`Scratch`] directories.
+
+use std::path::{Path, PathBuf};
+
+use tracing::warn;
+
+use crate::data::attempt_dir::{DataDir, Launch, Scratch};
+use crate::system::env::{MPS, TMPDIR};
+use crate::system::sys;
+use drigs_core::model::{JobSpec, submit_context};
+
+/// What this worker can provide.
+pub struct ScratchPlanner {
+    root: Option<PathBuf>,
+    can_mount: bool,
+}
+
+/// The start of a `TMPDIR`'s name. The path is short, because programs create sockets below it, whose paths have at most 107 bytes.
+const PREFIX: &str = "drigs-tmp-";
+const SHM: &str = "/dev/shm";
+
+impl ScratchPlanner {
+    /// Tries both kinds of directory. Blocks.
+    pub fn probe(data: &DataDir) -> ScratchPlanner {
+        let root = std::env::temp_dir();
+        let is_writable = rustix::fs::access(&root, rustix::fs::Access::WRITE_OK).inspect_err(
+            |error| warn!(path = %root.display(), %error, "jobs get no TMPDIR of their own"),
+        );
+        // The namespace ends with the thread.
+        let mount = || sys::unshare_mounts().and_then(|()| sys::mount_tmpfs(c"/dev/shm", 4096));
+        let mounted = std::thread::Builder::new()
+            .spawn(mount)
+            .and_then(|it| it.join().expect("it makes only system calls"));
+        let mounted = mounted.inspect_err(|error| tracing::info!(%error, "jobs share the machine's /dev/shm, because this worker cannot mount"));
+        ScratchPlanner {
+            can_mount: mounted.is_ok() && !root.starts_with(SHM) && !data.root().starts_with(SHM),
+            root: is_writable.ok().and_then(|()| std::path::absolute(root).ok()),
+        }
+    }
+
+    /// A `TMPDIR` has the same path on all nodes of the attempt, because a script can pass it to its steps.
+    pub fn plan(&self, cluster: &str, spec: &JobSpec, launch: &Launch) -> Scratch {
+        // A job that another job submits must not inherit a directory that ends with that one.
+        let captured = submit_context::captured(&spec.env).find(|(name, _)| name == TMPDIR);
+        let has_own = spec.env.contains_key(TMPDIR)
+            || captured.is_some_and(|(_, it)| !it.contains(&format!("/{PREFIX}")));
+        let hash = blake3::hash(format!("{cluster} {}", launch.attempt).as_bytes()).to_hex();
+        let root = self.root.as_ref().filter(|_| !has_own && !launch.is_contained());
+        let mut dirs =
+            launch.preferred_dir.iter().chain([&launch.working_dir]).chain(launch.env.get(TMPDIR));
+        // The MPS daemon and its clients communicate through the machine's shared memory.
+        let needs_host =
+            launch.env.contains_key(MPS) || dirs.any(|it| Path::new(it).starts_with(SHM));
+        Scratch {
+            tmp: root.map(|it| it.join(format!("{PREFIX}{:.10}", hash.as_str()))),
+            shared_memory: self.can_mount && launch.container.is_none() && !needs_host,
+        }
+    }
+}

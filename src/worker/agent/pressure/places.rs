@@ -1,0 +1,86 @@
+//! Finds the directories to which jobs write.
+
+use std::{
+    collections::BTreeSet,
+    env, fs,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+};
+
+use crate::data::attempt_dir::DataDir;
+use crate::system::{account::RunAs, private_account};
+use drigs_core::model::AttemptId;
+
+/// The mount points, each with whether it is local and writable. A network file system can hang, and is not one worker's problem.
+pub struct Mounts(Vec<(PathBuf, bool)>);
+
+const HOMES: [&str; 2] = [private_account::ROOT, "/home"];
+
+/// Returns one directory on each local file system that all jobs depend on.
+pub fn watched(data: &DataDir, run_as: &RunAs) -> Vec<PathBuf> {
+    let homes = match run_as {
+        RunAs::Agent => Vec::from_iter(env::home_dir()),
+        RunAs::SameName | RunAs::User(_) => HOMES.map(PathBuf::from).into(),
+    };
+    let (mounts, mut seen) = (Mounts::read(), BTreeSet::new());
+    let all = [data.root().to_owned(), env::temp_dir(), "/tmp".into()].into_iter().chain(homes);
+    // The directory of the private homes exists only after the first job.
+    let existing = all.filter_map(|path| {
+        mounts.local(&path).or_else(|| {
+            mounts.local(path.parent().filter(|_| path == Path::new(private_account::ROOT))?)
+        })
+    });
+    existing.filter(|it| it.metadata().is_ok_and(|it| seen.insert(it.dev()))).collect()
+}
+
+/// Returns the directories that belong to no attempt, each before those that contain it.
+pub fn shared(data: &DataDir, mounts: &Mounts) -> Vec<PathBuf> {
+    let homes = HOMES
+        .iter()
+        .filter_map(|it| mounts.local(Path::new(it)))
+        .flat_map(list)
+        .chain(env::home_dir());
+    let homes = homes.flat_map(|home| [home.join(".cache/huggingface"), home]);
+    let temporary = [env::temp_dir(), "/tmp".into(), "/var/tmp".into()];
+    list(data.root().to_owned()).chain(homes).chain(temporary).collect()
+}
+
+/// Returns the directories of the attempts, also of those that have ended.
+pub fn attempts(data: &DataDir) -> impl Iterator<Item = (PathBuf, AttemptId)> {
+    list(data.attempts()).chain(list(data.finished())).filter_map(|dir| {
+        let attempt = dir.file_name()?.to_str()?.parse().ok()?;
+        Some((dir, attempt))
+    })
+}
+
+fn list(dir: PathBuf) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|it| it.path())
+}
+
+impl Mounts {
+    pub fn read() -> Mounts {
+        let parse = |line: &str| {
+            let [source, path, kind, options, ..] = line.split(' ').collect::<Vec<_>>()[..] else {
+                return None;
+            };
+            let is_local =
+                source.starts_with("/dev/") || ["tmpfs", "overlay", "zfs"].contains(&kind);
+            Some((PathBuf::from(path.replace("\\040", " ")), is_local && options.starts_with("rw")))
+        };
+        Mounts(
+            String::from_utf8_lossy(&fs::read("/proc/self/mounts").unwrap_or_default())
+                .lines()
+                .filter_map(parse)
+                .collect(),
+        )
+    }
+
+    /// Returns `path` without links, if it exists on a local file system.
+    pub fn local(&self, path: &Path) -> Option<PathBuf> {
+        let is_local = |path: &Path| {
+            let above = self.0.iter().filter(|(mount, _)| path.starts_with(mount));
+            above.max_by_key(|(mount, _)| mount.as_os_str().len()).is_some_and(|(_, it)| *it)
+        };
+        is_local(path).then(|| path.canonicalize().ok())?.filter(|it| is_local(it))
+    }
+}

@@ -1,0 +1,791 @@
+//! Starts and stops attempts on this worker, following the leader's assignments and local events such as job exits. Does not talk
+//! to the controllers.
+
+mod cleanup;
+mod peers;
+mod removals;
+mod setup;
+mod shortages;
+mod starts;
+mod termination;
+mod test_pauses;
+mod time_limits;
+
+use std::{io, sync::Arc, time::Duration};
+
+use anyhow::Context as _;
+use futures::{FutureExt, future::BoxFuture};
+use tokio::{task::unconstrained, time::Instant};
+use tracing::{error, info, warn};
+
+use self::cleanup::Cleaner;
+use self::peers::{Blocked, Peers, Reaction};
+use self::removals::{Removals, UserData};
+use self::shortages::Shortages;
+use self::termination::Termination;
+use super::attempts::Attempts;
+use super::attempts::lifecycle::{self, Action, Conditions, Now, Stage, Step};
+use super::attempts::reconcile::{Capacity, StopCause};
+use super::cgroups;
+use super::config::Config;
+use super::connection::identity::Identity;
+use super::disk::Disk;
+use super::driver::docker;
+use super::gpu::guard::Verdict;
+use super::gpu::idle::{IdleGuard, Observation};
+use super::gpu::unused::UnusedGpus;
+use super::gpu::{Gpus, ReportedGpus};
+use super::health::Health;
+use super::launch::LaunchBuilder;
+use super::metrics::Recorder;
+use super::pressure::{self, Pressure};
+use super::staging::{self, Failure, Staged, Transfers};
+use super::startup;
+use super::supervisor::{Event, Events, Supervisor};
+use crate::data::attempt_dir::{
+    DataDir, Ended, Found, FoundState, Held, Intent, Launch, outcome_now,
+};
+use crate::data::contact::Contact;
+use crate::data::datasets;
+use crate::data::secrets::SecretEnv;
+use crate::system::clock::{BootTime, wall_clock};
+use crate::system::gpu::GpuSnapshot;
+use crate::system::{logind, machine};
+use drigs_client::{
+    rpc::session::{Report, Welcome},
+    spawn_blocking,
+};
+use drigs_core::model::{
+    Assignment, AttemptId, EndReason, Ending, Epoch, HostPaths, HostStatus, IndexSet, JobSpec,
+    Millis, StopReason,
+};
+
+pub struct Runner {
+    pub attempts: Attempts,
+    pub builder: LaunchBuilder,
+    pub disk: Disk,
+    pub events: Events,
+    pub gpus: Gpus,
+    pub peers: Peers,
+    pub pressure: Pressure,
+    pub termination: Termination,
+    pub transfers: Transfers,
+    /// When a report is due for the attempts that have started since the last one.
+    pub start_report_at: Option<Instant>,
+    boot_id: String,
+    config: Arc<Config>,
+    supervisor: Supervisor,
+    contact: Contact,
+    health: Health,
+    cleaner: Cleaner,
+    removals: Removals,
+    shortages: Shortages,
+    metrics: Recorder,
+    idle_guard: IdleGuard,
+    unused_gpus: UnusedGpus,
+    host: HostStatus,
+}
+
+/// Maximum time between the stop signal and SIGKILL for a job that exceeds its VRAM or fills a disk. It is short because other
+/// jobs need what it takes.
+const EVICTION_GRACE: Millis = Millis::from_secs(5);
+/// How long the report of a start waits, in case the attempt ends. The leader then commits once instead of twice.
+const START_REPORT_DELAY: Duration = Duration::from_millis(10);
+
+impl Runner {
+    /// Detects the machine's GPUs, Docker and cgroups, and takes over the attempts `found` on disk from before the worker
+    /// restarted.
+    pub async fn open(
+        config: &Arc<Config>,
+        Identity { uuid, boot_id, epoch, .. }: &Identity,
+        supervisor: Supervisor,
+        events: Events,
+        disk: Disk,
+        found: &[Found],
+    ) -> anyhow::Result<Runner> {
+        let dir = supervisor.dir();
+        let contact = Contact::open(dir, boot_id)
+            .context("cannot start the worker: cannot write the file that records its last contact with the leader")?;
+        let mut gpus =
+            Gpus::open(&config.gpus, config.vram_guard, dir.root(), *uuid, boot_id).await?;
+        gpus.configure(&config.withhold_gpus, config.cuda_check, &config.run_as);
+        info!(name = %config.name, %uuid, %epoch, attempts = found.len(), "worker starting");
+        let docker = docker::Monitor::start(config.gpus.is_real()).await;
+        let termination = Termination::open(config).context("cannot listen for signals")?;
+        let builder = LaunchBuilder::new(config.clone(), dir.clone(), docker).await;
+        startup::restore_limits(found);
+        let run_as = config.run_as.clone();
+        spawn_blocking(move || logind::warn_about_remove_ipc(&run_as)).await?;
+        let transfers = Transfers::new(config, dir.clone());
+        let (chunks, has_private_accounts) = (transfers.cache.clone(), config.run_as.is_per_user());
+        let mut runner = Runner {
+            transfers,
+            pressure: Pressure::start(config.clone(), dir.clone())?,
+            removals: Removals::start(UserData { dir: dir.clone(), chunks, has_private_accounts }),
+            shortages: Shortages::default(),
+            peers: Peers::default(),
+            metrics: Recorder::start(dir, found),
+            idle_guard: IdleGuard::default(),
+            unused_gpus: UnusedGpus::default(),
+            host: machine::host_status(),
+            start_report_at: None,
+            boot_id: boot_id.clone(),
+            attempts: Attempts::default(),
+            builder,
+            disk,
+            events,
+            gpus,
+            termination,
+            config: config.clone(),
+            supervisor,
+            contact,
+            health: Health::default(),
+            cleaner: Cleaner::default(),
+        };
+        for found in found {
+            runner.adopt(found, *epoch).await;
+        }
+        Ok(runner)
+    }
+
+    /// Rebuilds the stage of an attempt that was found on disk at startup. `epoch` is the machine's reboot count.
+    async fn adopt(&mut self, found: &Found, epoch: Epoch) {
+        let (attempt, launch) = (found.attempt, found.launch.as_ref());
+        let held = launch.map_or_else(|| Held { epoch, ..Held::default() }, |it| it.held.clone());
+        // The controllers accept no uploads for an attempt from before a reboot.
+        let may_upload = held.epoch >= epoch;
+        self.attempts.adopt(attempt, held, launch.map(|it| it.nonce.clone()).unwrap_or_default());
+        match &found.state {
+            FoundState::NeverStarted => {
+                let message = "the worker restarted before the attempt started";
+                self.end(attempt, outcome_now(EndReason::NodeLost, message));
+            }
+            FoundState::Running { shim, main } => {
+                self.attempts.set_shim(attempt, *shim);
+                main.inspect(|_| self.read_step(attempt));
+                self.transfers.adopt(attempt);
+            }
+            FoundState::SupervisorLost { .. } => self.transfers.adopt(attempt),
+            FoundState::Ended(exit) => {
+                if exit.has_run() && may_upload {
+                    self.transfers.adopt(attempt);
+                }
+                exit.warning.iter().for_each(|text| self.attempts.add_warning(attempt, text));
+                self.send(attempt, lifecycle::Event::Exited(exit.clone().into())).await;
+            }
+        }
+    }
+
+    /// Prepares for a new session with a leader.
+    pub fn begin_session(&mut self, is_new_cluster: bool) {
+        let outdated = self.attempts.begin_session(is_new_cluster);
+        outdated.into_iter().for_each(|attempt| self.transfers.cancel(attempt));
+        self.metrics.begin_session();
+        self.delete_jobs(IndexSet::new());
+    }
+
+    pub fn assign(&mut self, assignments: Vec<Assignment>) {
+        self.attempts.assign(assignments, now());
+    }
+
+    /// Applies the cluster's settings.
+    pub async fn follow(&mut self, welcome: &Welcome) {
+        self.removals.update(welcome.worker, &welcome.removed_users);
+        self.gpus.follow(&welcome.gpus, welcome.maintenance);
+        self.attempts.needs_report = true;
+        self.pressure.enable(welcome.protection);
+        self.transfers.room.enable(welcome.protection);
+        self.builder.set_cluster(&welcome.cluster_id, welcome.protection).await;
+    }
+
+    /// Shuts the runner down and leaves all jobs running. Removes the worker's cgroups if no job needs them.
+    pub async fn close(self) {
+        if self.attempts.live().next().is_none() {
+            cgroups::clear(self.dir().root());
+        }
+        self.supervisor.close().await;
+    }
+
+    pub fn dir(&self) -> &DataDir {
+        self.supervisor.dir()
+    }
+
+    /// Keeps handling local events, such as job exits, until the given future completes. Used while the worker has no session
+    /// with the leader, so it starts no attempts.
+    pub async fn run_during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        tokio::pin!(work);
+        loop {
+            tokio::select! {
+                done = &mut work => return done,
+                Some(event) = self.events.next() => self.on_event(event).await,
+                (attempt, event) = self.transfers.next() => self.on_transfer(attempt, event).await,
+                () = self.gpus.changed() => self.guard_vram().await,
+                event = self.pressure.next() => self.on_pressure(event).await,
+                left = self.termination.next_notice() => self.vacate(left).await,
+            }
+        }
+    }
+
+    /// Builds the worker's next status report for the leader, and marks the current state as reported.
+    pub fn take_report(&mut self, number: u64, reported: &mut ReportedGpus) -> Report {
+        self.check_setups();
+        self.attempts.mark_reported();
+        self.start_report_at = None;
+        let snapshot = self.offered_gpus();
+        let attempts: Vec<_> = self.attempts.reports().collect();
+        let waits = self.transfers.room.current();
+        waits.iter().for_each(|(attempt, reason)| self.attempts.add_warning(*attempt, reason));
+        let problems =
+            self.shortages.problems().chain(self.pressure.problem()).chain(self.removals.problem());
+        let activities = self.attempts.live().filter_map(|(id, _)| Some((id, self.activity(id)?)));
+        let slow_datasets = self.transfers.fills.slow();
+        Report {
+            number,
+            activities: activities.collect(),
+            releasable: self.attempts.release(now()),
+            complete_datasets: slow_datasets
+                .first()
+                .map(|_| datasets::complete(self.dir()))
+                .unwrap_or_default(),
+            slow_datasets,
+            in_setup: self.in_setup(),
+            deleted: self.cleaner.deletions(),
+            problems: problems.chain(self.gpus.problems()).collect(),
+            without_room: waits.into_iter().map(|(attempt, _)| attempt).collect(),
+            host: Some(machine::refresh_status(&mut self.host, !attempts.is_empty())),
+            attempts,
+            gpus: reported.update(&snapshot.gpus),
+            settled: self.attempts.is_reconciled(),
+            unwell: self.start_blocker(),
+            leaving: self.termination.is_announced(),
+            usage: self.gpus.usage(),
+            gpu_trouble: snapshot.trouble,
+            confinement: Some(self.builder.groups.confinement()),
+            renewal: None,
+            unpausable: self.attempts.unpausable(),
+            warnings: self.attempts.warnings(),
+            metrics: self.metrics.take_updates(),
+        }
+    }
+
+    /// Describes what an attempt is doing before or after its command.
+    fn activity(&self, attempt: AttemptId) -> Option<String> {
+        let doing = match self.attempts.stage(attempt) {
+            Stage::Downloading => "downloading its data",
+            Stage::Uploading { .. } => "uploading its results",
+            stage => return (stage.step()? == Step::Setup).then(|| String::from("in its setup")),
+        };
+        Some(format!("{doing} ({} so far)", self.transfers.transferred(attempt)))
+    }
+
+    pub fn in_setup(&self) -> Vec<AttemptId> {
+        self.attempts.select(|it| it.step() == Some(Step::Setup))
+    }
+
+    /// Advances the state machine of each attempt whose setup has ended.
+    pub fn check_setups(&mut self) {
+        for attempt in self.in_setup() {
+            self.read_step(attempt);
+            self.attempts.needs_report |= self.attempts.stage(attempt).step() != Some(Step::Setup);
+        }
+    }
+
+    fn read_step(&mut self, attempt: AttemptId) {
+        let step = setup::step(&self.dir().attempt(attempt));
+        self.attempts.handle(attempt, lifecycle::Event::Reached(step), now());
+    }
+
+    /// Returns the GPUs to offer to the scheduler. A card whose MIG layout changed is withheld while an attempt still uses the
+    /// old layout.
+    pub fn offered_gpus(&self) -> GpuSnapshot {
+        let live = self.attempts.live();
+        self.gpus.offer(live.flat_map(|(id, held)| held.gpus.iter().map(move |gpu| (id, gpu))))
+    }
+
+    /// Returns why this worker currently cannot start jobs (it is unhealthy, or its machine is about to terminate), or `None` if it
+    /// can.
+    fn start_blocker(&self) -> Option<String> {
+        let terminating = self
+            .termination
+            .is_announced()
+            .then_some("the machine is about to terminate (it received a termination notice)");
+        let failed_start = || self.health.problem().map(str::to_owned);
+        terminating.map(str::to_owned).or_else(|| self.disk.problem()).or_else(failed_start)
+    }
+
+    pub fn has_terminated(&self) -> bool {
+        self.termination.is_complete(self.attempts.is_empty())
+    }
+
+    pub fn record_contact(&mut self, sent: BootTime) {
+        if let Err(error) = self.contact.record(sent) {
+            warn!(%error, "cannot save the time of the last contact with the leader; jobs may be stopped as if the worker were disconnected");
+        }
+    }
+
+    /// Requests the kill of the attempts that the leader no longer assigns to this worker. Returns whether all requests were
+    /// delivered. Otherwise a paused attempt would resume when contact returns, although its task may now run on another worker.
+    pub async fn kill_unassigned(&mut self) -> bool {
+        let mut is_delivered = true;
+        for attempt in self.attempts.unassigned() {
+            if !self.dir().attempt(attempt).must_be_killed() {
+                self.send(attempt, lifecycle::Event::Stop(StopCause::NotOurs)).await;
+                // An attempt without a directory has no shim that could resume it.
+                is_delivered &=
+                    matches!(
+                        self.attempts.stage(attempt),
+                        Stage::Executing { is_stopping: true, .. }
+                    ) || self.dir().attempt(attempt).path().try_exists().is_ok_and(|it| !it);
+            }
+        }
+        is_delivered
+    }
+
+    pub fn prune(&mut self) {
+        self.transfers.prune();
+        self.peers.prune(|it| self.attempts.assignment(it).is_some());
+        self.cleaner.prune(self.supervisor.dir(), &self.builder.groups, self.config.retention);
+        let assigned = self.attempts.assigned().cloned().collect();
+        self.cleaner.trim_caches(self.supervisor.dir(), self.config.cache_limits, assigned);
+    }
+
+    pub fn delete_jobs(&mut self, jobs: IndexSet) {
+        self.cleaner.delete_jobs(self.supervisor.dir(), jobs);
+    }
+
+    /// Applies the limits of all jobs together, if the running jobs were above them.
+    pub async fn retry_limits(&mut self) {
+        if self.builder.groups.is_over_budget {
+            self.builder.limit_all_jobs().await;
+        }
+    }
+
+    pub async fn on_heartbeat(&mut self) {
+        self.cleaner.update_deletions(self.supervisor.dir());
+        // Probe the disk, so that no job has to fail to show that it is still full.
+        if self.health.is_probe_due() {
+            self.attempts.needs_report = true;
+            match self.supervisor.probe().await {
+                Ok(()) => {
+                    // The failure may have been caused by deleted cgroups.
+                    self.builder.repair_cgroups().await;
+                    self.health.probe_succeeded();
+                }
+                Err(reason) => {
+                    self.health.back_off(reason);
+                    // Old job output may be filling the disk.
+                    self.prune();
+                }
+            }
+        }
+        self.collect_gpu_outcomes().await;
+    }
+
+    pub async fn on_peers_checked(&mut self, attempt: AttemptId, blocked: Option<Blocked>) {
+        let is_waiting = *self.attempts.stage(attempt) == Stage::Waiting;
+        match self
+            .attempts
+            .assignment(attempt)
+            .zip(blocked)
+            .map(|(it, blocked)| self.peers.react(it, blocked))
+        {
+            Some(Reaction::End(outcome)) if is_waiting => self.end(attempt, *outcome),
+            Some(Reaction::End(_)) => {}
+            Some(Reaction::Warn(text)) => {
+                self.attempts.add_warning(attempt, &text);
+                self.append_notice(attempt, &text);
+            }
+            None if is_waiting => self.peers.clear(attempt.task),
+            None => {}
+        }
+        self.start_waiting().await;
+    }
+
+    pub async fn on_event(&mut self, event: Event) {
+        match event {
+            Event::Started { attempt, shim, main } => {
+                if self
+                    .attempts
+                    .assignment(attempt)
+                    .is_some_and(|it| test_pauses::are_wanted(&it.spec))
+                {
+                    drigs_client::spawn(test_pauses::run(self.dir().attempt(attempt), main));
+                }
+                self.attempts.set_shim(attempt, shim);
+                self.read_step(attempt);
+                self.start_report_at.get_or_insert_with(|| Instant::now() + START_REPORT_DELAY);
+                self.attempts.needs_report |= starts::is_urgent(self.attempts.assignment(attempt));
+                self.metrics.on_start(attempt, shim);
+                self.attempts.needs_report |= self.health.problem().is_some();
+                self.health = Health::default();
+                return;
+            }
+            Event::Ended { attempt, exit } if attempt.is_preparation() => {
+                self.send(attempt, lifecycle::Event::Exited(exit.into())).await
+            }
+            Event::Ended { attempt, exit } => {
+                self.metrics.on_exit(attempt, &exit);
+                exit.warning.iter().for_each(|text| self.attempts.add_warning(attempt, text));
+                // A short attempt reports no start, so its end is the proof that this worker can start jobs.
+                if matches!(exit.ended, Ended::Exit(_))
+                    && self.attempts.stage(attempt).step() == Some(Step::Starting)
+                {
+                    self.health = Health::default();
+                }
+                if let Ended::WorkerFailed { message } = &exit.ended {
+                    self.health.start_failed(attempt, message);
+                    self.builder.docker.recheck();
+                }
+                if !exit.has_run() {
+                    self.transfers.cancel(attempt);
+                }
+                self.attempts.assignment(attempt).inspect(|it| self.shortages.on_exit(it, &exit));
+                self.send(attempt, lifecycle::Event::Exited(exit.into())).await;
+            }
+            Event::Unpausable { attempt } => {
+                warn!(%attempt, "the job cannot be paused; asking the leader not to move it early");
+                self.attempts.set_unpausable(attempt);
+            }
+            Event::Warning { attempt, text } => self.attempts.add_warning(attempt, &text),
+            Event::ShimLost { attempt } => {
+                warn!(%attempt, "the attempt's supervising process (shim) was killed; killing the job's remaining processes")
+            }
+        }
+        self.attempts.needs_report = true;
+    }
+
+    pub async fn on_transfer(&mut self, attempt: AttemptId, event: staging::Event) {
+        match event {
+            staging::Event::Downloaded => self.send(attempt, lifecycle::Event::Downloaded).await,
+            staging::Event::DownloadFailed(failure) => {
+                let outcome = self.start_failure(attempt, failure);
+                self.end(attempt, outcome);
+            }
+            staging::Event::Captured => {
+                self.send(attempt, lifecycle::Event::Captured).await;
+                self.attempts.needs_report |= self.attempts.has_gpus(attempt);
+            }
+            staging::Event::Uploaded(outcome) => {
+                // A successful attempt's message lists what was not stored. As a warning, it also appears outside `inspect`.
+                if let (EndReason::Success, Some(message)) = (outcome.reason, &outcome.message) {
+                    self.attempts.add_warning(attempt, message);
+                }
+                self.end(attempt, outcome);
+            }
+        }
+    }
+
+    pub async fn on_pressure(&mut self, event: pressure::Event) {
+        match event {
+            pressure::Event::Changed => self.attempts.needs_report = true,
+            pressure::Event::Stop(attempt, why) => {
+                self.enforce(attempt, Verdict::End(why), EndReason::DiskFull, EVICTION_GRACE).await
+            }
+            pressure::Event::Judged(attempt, outcome) => self.on_diagnosis(attempt, outcome).await,
+        }
+    }
+
+    fn start_failure(&mut self, attempt: AttemptId, failure: Failure) -> Ending {
+        match failure {
+            Failure::Job(message) => outcome_now(EndReason::StartFailed, &message),
+            Failure::Cluster(message) => outcome_now(EndReason::NodeLost, &message),
+            Failure::NoRoom(message) => {
+                Ending { lacks_room: true, ..outcome_now(EndReason::NodeLost, &message) }
+            }
+            Failure::Worker(message) => {
+                self.health.start_failed(attempt, &message);
+                self.prune();
+                outcome_now(EndReason::NodeLost, &message)
+            }
+        }
+    }
+
+    async fn on_diagnosis(&mut self, attempt: AttemptId, outcome: Ending) {
+        let is_ours = self.attempts.is_ours(attempt);
+        self.send(attempt, lifecycle::Event::Diagnosed { outcome, is_ours }).await;
+    }
+
+    fn with_metrics(&mut self, attempt: AttemptId, mut outcome: Ending) -> Ending {
+        outcome.metrics = self.metrics.remove(attempt);
+        if self.attempts.has_gpus(attempt)
+            && let Some(time) = setup::duration(&self.dir().attempt(attempt), &outcome)
+        {
+            outcome.metrics.get_or_insert_default().setup = time;
+        }
+        outcome
+    }
+
+    /// Finishes the failed GPU attempts whose cause is now known, then starts the attempts that were waiting for their resources. A
+    /// GPU job's failure is held back until the next poll of the GPU driver, which shows whether a GPU fault caused it.
+    pub async fn collect_gpu_outcomes(&mut self) {
+        self.gpus.update(self.attempts.executing_gpus());
+        for (attempt, outcome) in self.gpus.take_outcomes() {
+            self.on_diagnosis(attempt, outcome).await;
+        }
+        self.start_waiting().await;
+    }
+
+    /// Handles all queued local events, such as job exits, then starts the assigned attempts for which resources are now free.
+    pub async fn start_waiting(&mut self) {
+        while let Some(Some(event)) = unconstrained(self.events.next()).now_or_never() {
+            self.on_event(event).await;
+        }
+        if self.attempts.has_waiting() {
+            self.reconcile().await;
+        }
+    }
+
+    /// Starts, stops and archives attempts, so that the worker runs what the leader has assigned.
+    pub async fn reconcile(&mut self) {
+        let capacity = Capacity { cpus: self.config.cpus, memory: self.builder.memory() };
+        let blocker = self.start_blocker();
+        self.gpus.update(self.attempts.executing_gpus());
+        let actions = self.attempts.reconcile(capacity, now(), &mut |it| {
+            let is_cleanup = it.spec.labels.contains_key(JobSpec::CLEANUP_LABEL);
+            let low_disk = self.pressure.problem().filter(|_| !is_cleanup).map(|it| it.cause);
+            let removal = self.removals.admit(it);
+            let is_undecided =
+                !starts::is_leased(it, &self.contact, self.supervisor.dir(), &self.boot_id)
+                    || !self.peers.admit(it)
+                    || self.gpus.is_checking(&it.slice.gpus)
+                    || removal == Ok(false);
+            Conditions { blocker: blocker.clone(), is_undecided, low_disk, refusal: removal.err() }
+        });
+        self.perform(actions).await;
+        time_limits::publish(&mut self.attempts, self.supervisor.dir());
+    }
+
+    /// Passes an event to an attempt, and performs the resulting action.
+    async fn send(&mut self, attempt: AttemptId, event: lifecycle::Event) {
+        if let Some(action) = self.attempts.handle(attempt, event, now()) {
+            self.perform(vec![(attempt, action)]).await;
+        }
+    }
+
+    fn end(&mut self, attempt: AttemptId, outcome: Ending) {
+        self.attempts.handle(attempt, lifecycle::Event::Finished(outcome), now());
+    }
+
+    /// Performs the actions of the attempts' state machines. Launches and archives are done in batches.
+    fn perform(&mut self, actions: Vec<(AttemptId, Action)>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let (mut launches, mut committed) = (Vec::new(), Vec::new());
+            for (id, action) in actions {
+                let (mut diagnosis, mut outcome) = (None, None);
+                match action {
+                    Action::Download => outcome = self.download(id).await.err(),
+                    Action::CancelDownload => self.transfers.cancel(id),
+                    Action::Launch => {
+                        outcome = self.prepare_launch(id).await.map(|it| launches.push(it)).err()
+                    }
+                    Action::Stop(cause) => {
+                        let (dir, has_results) =
+                            (self.dir().attempt(id), self.transfers.has_results(id));
+                        self.send_stop(id, self.termination.intent(cause, &dir, has_results)).await;
+                    }
+                    Action::Enforce(intent) => {
+                        self.append_notice(id, &format!("stopping this job: {}", intent.by));
+                        self.send_stop(id, intent).await;
+                    }
+                    Action::DiagnoseGpus(exit) => {
+                        diagnosis = match self
+                            .attempts
+                            .assignment(id)
+                            .and_then(|it| self.attempts.tenant(it))
+                        {
+                            Some(tenant) => self.gpus.release(tenant, &exit),
+                            None => Some(exit.to_ending()),
+                        }
+                    }
+                    Action::DiagnoseDisk(exit) => {
+                        let exit = self.with_metrics(id, exit);
+                        diagnosis = self.pressure.judge(id, exit);
+                    }
+                    Action::Upload(exit) => {
+                        outcome = self.transfers.finish(id, exit, self.attempts.assignment(id))
+                    }
+                    Action::ShortenRetries => self.transfers.shorten_retries(id),
+                    Action::Abandon(exit) => outcome = Some(self.transfers.abandon(id, exit)),
+                    Action::Account => outcome = Some(self.account(id)),
+                    Action::Archive => committed.push(id),
+                }
+                if let Some(diagnosis) = diagnosis {
+                    self.on_diagnosis(id, diagnosis).await;
+                }
+                outcome.into_iter().for_each(|outcome| self.end(id, outcome));
+            }
+            if !launches.is_empty()
+                && let Err(error) = self.supervisor.start_with_secrets(launches).await
+            {
+                error!(%error, "cannot start new attempts: the worker's process supervisor is unavailable");
+            }
+            if !committed.is_empty() {
+                self.archive(committed);
+            }
+        })
+    }
+
+    fn account(&mut self, attempt: AttemptId) -> Ending {
+        let stored = self.dir().find(attempt).and_then(|dir| dir.exit());
+        let lost = || outcome_now(EndReason::NodeLost, "the worker has no record of the attempt");
+        self.transfers.abandon(attempt, stored.map_or_else(lost, |it| it.to_ending()))
+    }
+
+    async fn download(&mut self, attempt: AttemptId) -> Result<(), Ending> {
+        let assignment = self.attempts.assignment(attempt).expect("it was just admitted").clone();
+        let account = self.builder.account(&assignment, &mut self.health).await?;
+        self.transfers.download(assignment, account);
+        Ok(())
+    }
+
+    /// Returns the settings and secrets with which to start an attempt. Its download, if it has one, becomes its directory.
+    async fn prepare_launch(
+        &mut self,
+        attempt: AttemptId,
+    ) -> Result<(Launch, Option<SecretEnv>), Ending> {
+        let assignment = self.attempts.assignment(attempt).expect("it was just admitted");
+        let staged = self.transfers.take_download(attempt);
+        let launch =
+            self.builder.build(assignment, staged.as_deref(), &self.gpus, &mut self.health).await?;
+        let (mut has_results, mut locks, mut job_secrets) = (false, Vec::new(), None);
+        if let Some(staged) = staged {
+            let replaced = HostPaths::of(&assignment.spec).directory;
+            let Staged { plan, secrets, draft, directories, dataset_locks, .. } = *staged;
+            (has_results, locks, job_secrets) = (plan.has_results(), dataset_locks, secrets);
+            let (dir, record, boot_id) =
+                (self.dir().attempt(attempt), launch.clone(), self.boot_id.clone());
+            let created =
+                spawn_blocking(move || dir.create_from(draft.path(), record, &boot_id)).await;
+            if let Err(error) = created.map_err(io::Error::from).flatten() {
+                let message =
+                    format!("cannot write to {}: {error}", self.dir().attempts().display());
+                return Err(self.start_failure(attempt, Failure::Worker(message)));
+            }
+            if let Some(directory) = replaced.filter(|_| directories.is_private) {
+                let text = format!(
+                    "this worker cannot enter `{directory}`, where the job was submitted, so it runs in a new, empty directory: use `--files .` to upload a copy"
+                );
+                self.attempts.add_warning(attempt, &text);
+            }
+        }
+        self.attempts.set_launch(&launch);
+        self.metrics.insert(&launch);
+        self.transfers.watch(attempt, has_results, locks);
+        Ok((launch, job_secrets))
+    }
+
+    /// Moves the directories of finished attempts to `finished/` in the background. If that fails, the worker reports those
+    /// attempts again after its next restart.
+    fn archive(&mut self, attempts: Vec<AttemptId>) {
+        attempts.iter().for_each(|attempt| _ = self.metrics.remove(*attempt));
+        let forget = self.supervisor.forget(attempts.clone());
+        drigs_client::spawn(cleanup::archive(
+            forget,
+            attempts,
+            self.dir().clone(),
+            self.builder.groups.clone(),
+        ));
+    }
+
+    /// Stops all attempts as preempted, because the machine will shut down after the time `left`. Does not wait for the
+    /// controllers, which may be unreachable.
+    pub async fn vacate(&mut self, left: Millis) {
+        if self.termination.announce(left) {
+            warn!(%left, "termination notice received; stopping all jobs so that they can be requeued");
+            self.attempts.needs_report = true;
+            for attempt in self.attempts.live().map(|(id, _)| id).collect::<Vec<_>>() {
+                self.send(
+                    attempt,
+                    lifecycle::Event::Stop(StopCause::Ordered(StopReason::Preempted)),
+                )
+                .await;
+            }
+        }
+    }
+
+    /// Only the worker knows for certain that the command has not begun, so the leader does not stop the attempt itself.
+    pub async fn hand_over(&mut self, attempt: AttemptId) {
+        self.send(attempt, lifecycle::Event::HandOver).await;
+    }
+
+    async fn send_stop(&mut self, attempt: AttemptId, intent: Intent) {
+        info!(%attempt, reason = %intent.reason, by = intent.by, "stopping attempt");
+        if let Err(error) = self.supervisor.stop(attempt, intent).await {
+            warn!(%attempt, %error, "cannot stop the attempt; retrying after the leader's next update");
+            self.attempts.handle(attempt, lifecycle::Event::StopIsOutdated, now());
+        }
+    }
+
+    /// Records the jobs' GPU usage, and warns or stops jobs that use more VRAM than they were allocated. Runs after each GPU poll,
+    /// even without a connection to the leader.
+    pub async fn guard_vram(&mut self) {
+        let tenants = self.attempts.tenants();
+        self.metrics.on_gpu_poll(&tenants, &self.gpus.now());
+        let has_leak = self.gpus.has_leftovers(&tenants);
+        self.cleaner.on_gpu_reading(self.supervisor.dir(), &self.builder.groups, has_leak);
+        for (attempt, verdict) in self.gpus.guard(&tenants, self.attempts.is_reconciled()) {
+            self.enforce(attempt, verdict, EndReason::VramLimit, EVICTION_GRACE).await;
+        }
+    }
+
+    /// Warns or stops jobs whose GPUs stay idle. Runs after each GPU poll, but only during a session with the leader, so that an
+    /// outage of the controllers ends no job.
+    pub async fn guard_idle_gpus(&mut self) {
+        let snapshot = self.gpus.now();
+        let running = self.attempts.tenants().into_iter().filter(|tenant| tenant.shim.is_some());
+        let assigned = running.filter_map(|tenant| self.attempts.assignment(tenant.attempt));
+        let seen = Vec::from_iter(assigned.filter_map(|it| {
+            let is_watched = !it.slice.gpus.is_empty()
+                && self.attempts.stage(it.attempt).step() == Some(Step::Command);
+            Some((it, snapshot.utilization_of(&it.slice.gpus).filter(|_| is_watched)?))
+        }));
+        let observations = Vec::from_iter(seen.iter().map(|(it, percents)| Observation {
+            attempt: it.attempt,
+            rule: it.idle_gpus,
+            utilization: percents.iter().max().copied(),
+        }));
+        for (attempt, text) in self.unused_gpus.check(&seen, BootTime::now()) {
+            self.attempts.add_warning(attempt, &text);
+            self.append_notice(attempt, &text);
+        }
+        for (attempt, verdict) in self.idle_guard.check(observations, BootTime::now()) {
+            self.enforce(attempt, verdict, EndReason::Timeout, Millis(u64::MAX)).await;
+        }
+    }
+
+    /// Warns or stops a job that uses too much VRAM or disk, or leaves its GPUs idle, as `verdict` says. In both cases, writes an
+    /// explanation to the job's output.
+    async fn enforce(
+        &mut self,
+        attempt: AttemptId,
+        verdict: Verdict,
+        reason: EndReason,
+        max_grace: Millis,
+    ) {
+        match verdict {
+            Verdict::Warn(text) => {
+                warn!(%attempt, text);
+                self.append_notice(attempt, &text);
+            }
+            Verdict::End(by) => {
+                let grace = self.attempts.assignment(attempt).map(|it| it.spec.stop.grace);
+                let grace = grace.unwrap_or(Millis(0)).min(max_grace);
+                self.send(
+                    attempt,
+                    lifecycle::Event::Enforce(Intent { reason, by, notice: Millis(0), grace }),
+                )
+                .await;
+            }
+        }
+    }
+
+    fn append_notice(&self, attempt: AttemptId, text: &str) {
+        if let Err(error) = self.dir().attempt(attempt).append_notice(text) {
+            warn!(%attempt, %error, "cannot append a notice to the job's output");
+        }
+    }
+}
+
+fn now() -> Now {
+    Now { wall: wall_clock(), boot: BootTime::now() }
+}

@@ -1,0 +1,93 @@
+//! The metadata file that is stored with each snapshot. Uploads preserve neither times, nor permissions, nor all links.
+
+use std::{collections::BTreeMap, ffi::OsString, path::Path, time::SystemTime};
+
+use futures::TryStreamExt as _;
+use serde::{Deserialize, Serialize};
+
+use crate::data::checkpoint_dir::names::step;
+use drigs_client::blob::{self, Entry, Kind, Sink, Tree};
+use drigs_core::model::is_default;
+
+pub const FILE: &str = ".drigs-checkpoint.json";
+const MAX_BYTES: u64 = 32 << 20;
+
+/// This is a stored format: fields may be added but never changed. Workers that know only the first four fields restore only what
+/// those list.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    /// The checkpoints and side files with their modification times, oldest first.
+    pub entries: Vec<(String, SystemTime)>,
+    /// The entry that the text file `latest` names.
+    pub latest: Option<String>,
+    pub latest_has_newline: bool,
+    /// The symbolic links at the top whose target is a plain name, with that name.
+    pub links: BTreeMap<String, String>,
+    /// The remaining symbolic links, with their targets.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub other_links: Vec<(OsString, OsString)>,
+    /// The modification time and permissions of each file and directory, in the order of the upload.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub attributes: Vec<(SystemTime, u32)>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub location: Option<Location>,
+    /// Messages about what the snapshot lacks.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub omissions: Vec<String>,
+    /// Like `attributes`, for the [outputs](super::outputs). Those come last, so workers that do not know them restore none.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub output_attributes: Vec<(SystemTime, u32)>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub node: u32,
+}
+
+/// Where a job sees its checkpoint directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Location {
+    pub path: String,
+    /// `path` without the symbolic links that the worker created.
+    pub resolved: String,
+}
+
+impl Manifest {
+    pub async fn read(tree: &Tree) -> blob::Result<Manifest> {
+        let corrupt = || {
+            blob::Error::Corrupt(format!("the checkpoint has no valid {FILE} (its manifest file)"))
+        };
+        let range = tree.select(Path::new(FILE)).await?.range;
+        let pieces: Vec<_> =
+            tree.read(range.start..range.end.min(range.start + MAX_BYTES)).try_collect().await?;
+        serde_json::from_slice(&pieces.concat()).map_err(|_| corrupt())
+    }
+
+    pub fn write(&self, sink: &mut dyn Sink) -> blob::Result<()> {
+        let json = serde_json::to_vec(self).map_err(|it| blob::Error::Refused(it.to_string()))?;
+        if json.len() as u64 > MAX_BYTES {
+            let problem = "the list of the checkpoint directory's files and links exceeds 32 MiB";
+            return Err(blob::Error::Refused(format!("{problem}; delete old checkpoints")));
+        }
+        let kind = Kind::File { size: json.len() as u64, executable: false };
+        sink.add(&Entry { path: FILE.into(), kind }, &mut json.as_slice())
+    }
+
+    /// Returns the training steps in the names of the entries, newest first.
+    pub fn steps(&self) -> impl Iterator<Item = u64> {
+        self.entries.iter().rev().filter_map(|(name, _)| step(name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_form_is_stable() {
+        let first = r#"{"entries":[["step-7",{"secs_since_epoch":5,"nanos_since_epoch":6}]],"latest":"step-7","latest_has_newline":true,"links":{"last":"step-7"}"#;
+        let added = r#","other_links":[[{"Unix":[97]},{"Unix":[47]}]],"attributes":[[{"secs_since_epoch":5,"nanos_since_epoch":6},420]],"location":{"path":"/a","resolved":"/b"},"omissions":["x"]"#;
+        for golden in [format!("{first}}}"), format!("{first}{added}}}")] {
+            let manifest: Manifest = serde_json::from_str(&golden).unwrap();
+            assert_eq!(manifest.steps().collect::<Vec<_>>(), [7]);
+            assert_eq!(serde_json::to_string(&manifest).unwrap(), golden);
+        }
+    }
+}

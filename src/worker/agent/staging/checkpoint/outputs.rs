@@ -1,0 +1,179 @@
+//! A job's *outputs* are its artifact paths and its results file. They are part of each snapshot, so that they continue across attempts.
+
+use std::{
+    fs::Permissions,
+    io::{self, Read},
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::SystemTime,
+};
+
+use futures::TryStreamExt as _;
+
+use super::{manifest::Manifest, restore::Enter};
+use crate::agent::staging::glob;
+use crate::agent::staging::plan::Plan;
+use crate::agent::staging::user::{self, io_error};
+use crate::agent::staging::working_dir::WorkingDir;
+use crate::data::checkpoint_dir::{Listing, open};
+use crate::data::results;
+use drigs_client::api::blob::ChunkStore;
+use drigs_client::blob::{self, Dir, Entry, Extractor, Kind, Limits, Sink, Tree};
+use drigs_core::model::{Collect as _, TreeRef};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Output {
+    Artifacts,
+    Results,
+}
+
+/// Passes on the entries below `prefix`, without it.
+struct Restorer<'a> {
+    prefix: &'a Path,
+    /// A directory that outlasts attempts. Its newer files stay.
+    lasting: Option<&'a Dir>,
+    attributes: std::vec::IntoIter<(SystemTime, u32)>,
+    extractor: Extractor,
+    written: Vec<(PathBuf, (SystemTime, u32))>,
+}
+
+impl Output {
+    pub const ALL: [Output; 2] = [Output::Artifacts, Output::Results];
+
+    /// Returns the output's directory in a snapshot.
+    pub fn prefix(self) -> &'static Path {
+        Path::new(match self {
+            Output::Artifacts => ".drigs-artifacts",
+            Output::Results => ".drigs-results",
+        })
+    }
+
+    /// Lists the output, or returns `None` if the job has none. Call it as the job's user.
+    pub fn list(
+        self,
+        plan: &Plan,
+        results_file: Option<&Path>,
+    ) -> blob::Result<Option<(Dir, Listing)>> {
+        match (self, &plan.working_dir, results_file) {
+            (Output::Artifacts, Some(path), _) if !plan.artifacts.is_empty() => {
+                list_artifacts(plan, path).map(Some)
+            }
+            (Output::Results, _, Some(file)) if file.is_file() => {
+                let dir = user::open_dir(&file.with_file_name(""))?;
+                let listing = Listing::read_below(&dir, vec![results::FILE.into()])
+                    .map_err(io_error("read", file))?;
+                Ok(Some((dir, listing)))
+            }
+            (Output::Artifacts | Output::Results, ..) => Ok(None),
+        }
+    }
+}
+
+fn list_artifacts(plan: &Plan, path: &Path) -> blob::Result<(Dir, Listing)> {
+    let top = WorkingDir::open(path, plan.alias.clone())?;
+    let (root, mut paths) = (top.root(), Vec::new());
+    let resolve = |path: &Path| root.resolve(path).ok().flatten();
+    for pattern in &plan.artifacts {
+        for found in glob::expand(root, Path::new(pattern))? {
+            // An artifact that is a link stands for its target.
+            paths.extend(resolve(&found));
+            paths.extend(
+                found
+                    .parent()
+                    .and_then(resolve)
+                    .zip(found.file_name())
+                    .map(|(parent, name)| parent.join(name)),
+            );
+        }
+    }
+    paths.sort();
+    paths.dedup_by(|later, earlier| later.starts_with(earlier));
+    let listed = if paths == [PathBuf::new()] {
+        Listing::read(&top.dir)
+    } else {
+        Listing::read_below(&top.dir, paths)
+    };
+    let mut listing = listed.map_err(io_error("read", path))?;
+    // The checkpoint directory has its own rules.
+    if let Some(inner) = plan.checkpoint_dir.as_deref().and_then(resolve) {
+        listing.remove_files(
+            &listing.files().map(|it| it.0).filter(|it| it.starts_with(&inner)).cloned().into_set(),
+        );
+        listing.directories.retain(|it, _| !it.starts_with(&inner));
+        listing.links.retain(|it, _| !it.starts_with(&inner));
+    }
+    listing.entries.retain(|it| it.all_files().next().is_some());
+    for (link, target) in listing.links.iter_mut().filter(|(_, it)| it.is_absolute()) {
+        if let Some(inside) = resolve(target) {
+            *target = blob::link_target(&link.with_file_name(""), &inside);
+        }
+    }
+    Ok((top.dir, listing))
+}
+
+/// Writes an output from the snapshot of `node` into the directory that `enter` opens. `is_new` says that the attempt has created it.
+pub async fn restore(
+    store: &Arc<dyn ChunkStore>,
+    stored: TreeRef,
+    node: u32,
+    output: Output,
+    enter: Enter,
+    is_new: bool,
+) -> blob::Result<()> {
+    let (tree, prefix) = (Tree::open(store, stored.root).await?, output.prefix());
+    let manifest = Manifest::read(&tree).await?;
+    let (mut all, mut entries) =
+        (manifest.attributes.iter().chain(&manifest.output_attributes), tree.entries());
+    let mut attributes = Vec::new();
+    while let Some(Entry { path, kind }) = entries.try_next().await?.map(|it| it.entry) {
+        if !matches!(kind, Kind::Symlink { .. }) {
+            attributes.extend(all.next().filter(|_| path.starts_with(prefix)));
+        }
+    }
+    if manifest.node != node || attributes.is_empty() {
+        return Ok(());
+    }
+    let write = move |download: blob::Download| {
+        let dir = enter()?;
+        let (extractor, lasting) =
+            (Extractor::new(&dir, Limits::default())?, (!is_new).then_some(&dir));
+        let mut restorer = Restorer {
+            prefix,
+            lasting,
+            attributes: attributes.into_iter(),
+            extractor,
+            written: Vec::new(),
+        };
+        download.copy_to(&mut restorer)?;
+        restorer.extractor.finish()?;
+        for (path, (at, mode)) in restorer.written.into_iter().rev() {
+            let set = || -> io::Result<()> {
+                let file = open(&dir, &path)?;
+                // A container may run as another user than the worker's.
+                let mode = if output == Output::Results { 0o666 } else { mode & 0o777 };
+                file.set_modified(at)
+                    .and_then(|()| file.set_permissions(Permissions::from_mode(mode)))
+            };
+            // A shared file system may lack these attributes.
+            let _ = set();
+        }
+        Ok(())
+    };
+    tree.download(prefix, write).await
+}
+
+impl Sink for Restorer<'_> {
+    fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> blob::Result<()> {
+        let Ok(path) = entry.path.strip_prefix(self.prefix) else { return Ok(()) };
+        let own =
+            if matches!(entry.kind, Kind::Symlink { .. }) { None } else { self.attributes.next() };
+        let local =
+            self.lasting.and_then(|it| it.symlink_metadata(path).and_then(|it| it.modified()).ok());
+        if local.is_some_and(|local| own.is_none_or(|(at, _)| local.into_std() >= at)) {
+            return Ok(());
+        }
+        self.written.extend(own.map(|it| (path.to_owned(), it)));
+        self.extractor.add(&Entry { path: path.to_owned(), kind: entry.kind.clone() }, contents)
+    }
+}

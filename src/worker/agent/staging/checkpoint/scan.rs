@@ -1,0 +1,222 @@
+//! Looks at a job's checkpoint directory and outputs, and captures a snapshot of them. Call these functions as the job's user.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Instant, SystemTime},
+};
+
+use super::{
+    budget,
+    busy::{Activity, Use, Writer},
+    capture::Captured,
+    location::Setup,
+    manifest::Manifest,
+    outputs::Output,
+    select::{Choice, Watch},
+    send::{Snapshot, describe},
+};
+use crate::agent::staging::plan::Plan;
+use crate::agent::staging::user::{self, io_error};
+use crate::data::checkpoint_dir::{Entry, Listing};
+use crate::system::process::{self, Process};
+use drigs_client::blob::{self, Dir, StatCache};
+use drigs_core::model::{Bytes, Collect as _};
+
+#[derive(Clone, Default)]
+pub struct Scanner {
+    pub plan: Plan,
+    pub setup: Setup,
+    pub watch: Watch,
+    /// The activity in each [`Output`], and what this attempt last stored of it.
+    pub outputs: [(Activity, Listing); 2],
+    /// How often the cluster has refused a snapshot for lack of space or quota. After the first time, snapshots have no old
+    /// checkpoints, and after the second no artifacts.
+    pub refusals: u32,
+    /// The process below which all writers are. There is none for a job in Docker, or one whose nodes may share a directory.
+    pub shim: Option<Process>,
+    /// Whether the job can outlive its first process.
+    pub has_ranks: bool,
+    pub scanned_at: Option<Instant>,
+}
+
+/// What a scan has chosen to store.
+#[derive(Clone)]
+pub struct Chosen {
+    pub checkpoints: (Arc<Dir>, Choice),
+    pub outputs: Vec<(Output, Arc<Dir>, Choice)>,
+    /// The names that the snapshot lacks, or has in an older version, although they are not part of a save in progress. By reason.
+    pub omissions: BTreeMap<String, BTreeSet<String>>,
+}
+
+const ARTIFACTS: &str = "--artifacts";
+const BUSY: &str = "the job had not finished writing there; any earlier stored version is kept";
+const UNREADABLE: &str =
+    "that was unreadable, or changed while it was read; any earlier stored version is kept";
+const MAX_NAMES: usize = 20;
+
+impl Scanner {
+    /// Returns `None` if there is no checkpoint directory, and fails with [`blob::Error::Changed`] during a save that must be awaited.
+    /// `signalled` is the time of the attempt's [stop marker](crate::data::attempt_dir::AttemptDir::stop_marker).
+    pub fn scan(
+        &mut self,
+        writer: Writer,
+        signalled: Option<SystemTime>,
+    ) -> blob::Result<Option<Chosen>> {
+        let path = self.plan.checkpoint_dir.clone().unwrap_or_default();
+        if !path.try_exists().map_err(io_error("open", &path))? {
+            return Ok(None);
+        }
+        let dir = Arc::new(user::open_dir(&path)?);
+        let listing = Listing::read(&dir).map_err(io_error("read", &path))?;
+        let elapsed =
+            self.scanned_at.replace(Instant::now()).map(|it| it.elapsed()).unwrap_or_default();
+        let shim = self.shim;
+        // Call it after the listing, so that no writer has begun since.
+        let prepare = |activity: &mut Activity, listing: &Listing, writer: Writer| {
+            let below = |it: Process| {
+                Vec::from_iter(process::subtree(it.pid).iter().map(|it| it.process.pid))
+            };
+            (activity.elapsed, activity.pids) = (elapsed, shim.map(below));
+            // The exit status may be that of a wrapper, which the signal has killed.
+            let has_saved = |at| {
+                listing.checkpoints().flat_map(|it| it.files.values()).any(|it| it.changed > at)
+            };
+            if matches!(writer, Writer::Killed(_)) && signalled.is_some_and(has_saved) {
+                Writer::Stopped
+            } else {
+                writer
+            }
+        };
+        let writer = prepare(&mut self.watch.activity, &listing, writer);
+        let choice = self.watch.next(&dir, listing, writer).map_err(blob::Error::Changed)?;
+        let last_save = choice.last_save();
+        let mut chosen = Chosen {
+            checkpoints: (dir, choice.clone()),
+            outputs: Vec::new(),
+            omissions: BTreeMap::new(),
+        };
+        chosen.note_held(&choice, &self.watch.activity, writer);
+        for (output, (activity, stored)) in Output::ALL.into_iter().zip(&mut self.outputs) {
+            let listed = output.list(&self.plan, self.setup.results_file.as_deref());
+            let listed = listed
+                .inspect_err(|error| chosen.omit(&format!("the worker {error}"), [ARTIFACTS]));
+            let Ok(Some((dir, listing))) = listed else { continue };
+            let writer = prepare(activity, &listing, writer);
+            activity.observe(&listing, stored, writer);
+            let independent = listing.files().map(|it| it.0.clone()).into_set();
+            let mut choice = Choice { listing, independent, ..Choice::default() };
+            // What can be read of a results file is used.
+            choice.hold_unfinished(
+                &dir,
+                activity,
+                if output == Output::Results { Writer::Stopped } else { writer },
+                last_save,
+            );
+            choice.has_changed = choice.listing != *stored
+                && choice.listing.files().any(|(_, it)| Some(it.changed) >= self.watch.started);
+            chosen.note_held(&choice, activity, writer);
+            chosen.outputs.push((output, Arc::new(dir), choice));
+        }
+        Ok(Some(chosen))
+    }
+
+    /// Captures what fits of `chosen`, and adds the rest to its omissions.
+    pub fn capture(
+        &self,
+        chosen: &mut Chosen,
+        known: Arc<StatCache>,
+        spool: Option<File>,
+    ) -> blob::Result<Snapshot> {
+        let limit = self.setup.budget.unwrap_or(u64::MAX);
+        let reason = match self.refusals {
+            0 => format!(
+                "the directory exceeds the worker's --checkpoint-budget of {}",
+                Bytes(limit)
+            ),
+            _ => {
+                String::from("the cluster has refused a larger snapshot; see `drigs storage usage`")
+            }
+        };
+        let (dir, mut choice) = chosen.checkpoints.clone();
+        // A gang's nodes upload independently, so each keeps two steps, of which one is likely to be common to all.
+        let depth = if self.plan.nodes > 1 { 2 } else { 1 };
+        let old =
+            budget::excess(&dir, &choice.listing, if self.refusals > 0 { 0 } else { limit }, depth);
+        choice.listing.remove(&old);
+        chosen.omit(&reason, old);
+        let mut manifest = Manifest {
+            location: self.setup.location.clone(),
+            node: self.plan.node,
+            ..Manifest::default()
+        };
+        describe(&dir, &choice.listing, &mut manifest);
+        let mut parts = vec![Captured::new(
+            dir,
+            choice,
+            Path::new(""),
+            &self.watch.activity,
+            &known,
+            spool.as_ref(),
+        )?];
+        for (output, dir, choice) in chosen.outputs.clone() {
+            let size: u64 = choice.listing.entries.iter().map(Entry::size).sum();
+            match output == Output::Artifacts && (size > limit || self.refusals > 1) {
+                true => chosen.omit(&reason, [ARTIFACTS]),
+                false => parts.push(Captured::new(
+                    dir,
+                    choice,
+                    output.prefix(),
+                    &self.outputs[output as usize].0,
+                    &known,
+                    spool.as_ref(),
+                )?),
+            }
+        }
+        chosen.omit(UNREADABLE, parts.iter().flat_map(|it| &it.failed));
+        manifest.omissions.extend(
+            chosen.omissions.iter().filter_map(|(reason, it)| describe_omission(reason, it.iter())),
+        );
+        Ok(Snapshot { parts, spool, manifest, known })
+    }
+
+    pub fn set_uploaded(&mut self, chosen: Chosen) {
+        self.watch.set_uploaded(chosen.checkpoints.1);
+        for (output, _, choice) in chosen.outputs {
+            self.outputs[output as usize].1 = choice.listing;
+        }
+    }
+}
+
+impl Chosen {
+    pub fn choices(&self) -> impl Iterator<Item = &Choice> {
+        self.outputs.iter().map(|it| &it.2).chain([&self.checkpoints.1])
+    }
+
+    fn note_held(&mut self, choice: &Choice, activity: &Activity, writer: Writer) {
+        let lasts = |it: &&PathBuf| {
+            activity.has(it, Use::stays_busy)
+                || (writer != Writer::Running && choice.independent.contains(*it))
+        };
+        self.omit(BUSY, choice.held.iter().filter(lasts));
+        self.omit(UNREADABLE, &choice.listing.unreadable);
+    }
+
+    fn omit(&mut self, reason: &str, paths: impl IntoIterator<Item = impl AsRef<Path>>) {
+        let names = paths.into_iter().map(|it| it.as_ref().display().to_string());
+        self.omissions.entry(reason.to_owned()).or_default().extend(names);
+    }
+}
+
+pub fn describe_omission<'a>(
+    reason: &str,
+    mut names: impl Iterator<Item = &'a String>,
+) -> Option<String> {
+    let first =
+        Vec::from_iter(names.by_ref().take(MAX_NAMES).map(|it| format!("`{}`", it.escape_debug())))
+            .join(", ");
+    let more = if names.next().is_some() { " and more" } else { "" };
+    (!first.is_empty()).then(|| format!("checkpoint sync left out {first}{more}, because {reason}"))
+}

@@ -1,0 +1,121 @@
+//! Uploads a snapshot whose files are [captured](super::capture).
+
+use std::{
+    fs::File,
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use super::{
+    capture::Captured,
+    held::{self, Held},
+    manifest::Manifest,
+    outputs::Output,
+};
+use crate::agent::staging::{client::Client, user};
+use crate::data::checkpoint_dir::{Entry, LATEST, Listing, Role, read_pointer};
+use crate::system::account::Account;
+use drigs_client::blob::{self, Dir, Kind, Progress, Sink, StatCache, Tree};
+use drigs_core::model::{BlobKind, Collect as _};
+
+pub struct Snapshot {
+    /// The checkpoint directory, and then the outputs.
+    pub parts: Vec<Captured>,
+    pub spool: Option<File>,
+    pub manifest: Manifest,
+    /// The chunks of the last committed snapshot.
+    pub known: Arc<StatCache>,
+}
+
+impl Snapshot {
+    /// Uploads and commits the snapshot. Returns its chunks and its size.
+    pub async fn store(
+        mut self,
+        client: Client,
+        account: Option<Account>,
+    ) -> blob::Result<(StatCache, u64)> {
+        let held_in = |part: &Captured| {
+            Vec::from_iter(part.choice.held.union(&part.failed).map(|it| part.prefix.join(it)))
+        };
+        let (paths, store, mut held) =
+            (self.parts.iter().flat_map(held_in).into_set(), client.store(), Vec::new());
+        if !paths.is_empty()
+            && let Some(last) = client.downloads().await?.checkpoints.first()
+        {
+            let found = async {
+                held::find(&Tree::open(&store, last.root).await?, &paths, &mut self.manifest).await
+            };
+            held = match found.await {
+                Err(error) if error.is_transient() => return Err(error),
+                // A snapshot that the store has lost must not prevent the next.
+                found => found.unwrap_or_default(),
+            };
+        }
+        let fill = move |sink: &mut dyn Sink| {
+            user::switch_thread(account.as_ref()).and_then(|()| self.send(&held, sink))
+        };
+        let (summary, chunks) = blob::upload(&store, &Progress::default(), fill).await?;
+        client.commit(BlobKind::Checkpoint, summary.root, true).await?;
+        Ok((chunks, summary.size))
+    }
+
+    pub fn send(mut self, held: &[Held], sink: &mut dyn Sink) -> blob::Result<StatCache> {
+        let mut chunks = StatCache::default();
+        let prefix_of = |path: &Path| {
+            Output::ALL
+                .map(Output::prefix)
+                .into_iter()
+                .find(|it| path.starts_with(it))
+                .unwrap_or(Path::new(""))
+        };
+        for part in &self.parts {
+            let attributes = match part.prefix.as_os_str().is_empty() {
+                true => &mut self.manifest.attributes,
+                false => &mut self.manifest.output_attributes,
+            };
+            chunks.merge(part.send(&self.known, self.spool.as_ref(), attributes, sink)?);
+            for file in held.iter().filter(|it| prefix_of(&it.entry.path) == part.prefix) {
+                sink.add_stored(&[&file.entry], &file.chunks)?;
+                attributes.push(file.attributes);
+            }
+            // The links of the checkpoint directory are here for `drigs cp`. A restore takes all of those from the manifest.
+            for (path, target) in &part.choice.listing.links {
+                let link = blob::Entry {
+                    path: path.clone(),
+                    kind: Kind::Symlink { target: target.clone() },
+                };
+                if link.link_destination().is_ok() {
+                    sink.add(
+                        &blob::Entry { path: part.prefix.join(path), ..link },
+                        &mut io::empty(),
+                    )?;
+                }
+            }
+        }
+        self.manifest.write(sink).map(|()| chunks)
+    }
+}
+
+/// Records the entries and links of the checkpoint directory in `manifest`.
+pub fn describe(dir: &Dir, snapshot: &Listing, manifest: &mut Manifest) {
+    let is_listed =
+        |it: &&Entry| matches!(it.role, Role::Checkpoint | Role::Side) && dir.exists(&it.name);
+    let entries = snapshot.entries.iter().filter(is_listed);
+    manifest.entries = entries.map(|it| (it.name.clone(), it.modified)).collect();
+    let plain = |path: &PathBuf| path.to_str().filter(|it| !it.contains('/')).map(str::to_owned);
+    for (path, target) in &snapshot.links {
+        match plain(path).zip(plain(target)) {
+            Some((name, target)) => _ = manifest.links.insert(name, target),
+            None => manifest.other_links.push((path.into(), target.into())),
+        }
+    }
+    let text = snapshot.entries.iter().find(|it| it.name == LATEST);
+    if let Some((text, name)) = text.zip(read_pointer(dir, Path::new(LATEST)))
+        && snapshot.pointers.get(LATEST) == Some(&name)
+        && text.size() <= name.len() as u64 + 1
+    {
+        manifest.latest_has_newline = text.size() > name.len() as u64;
+        manifest.latest = Some(name);
+    }
+}

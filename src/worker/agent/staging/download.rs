@@ -1,0 +1,608 @@
+//! Fetches everything that an attempt needs before it starts: files, inputs, checkpoint and secrets.
+//!
+//! The attempt's directory is built in `staging/`, and moves to `attempts/` when the job starts. So an interrupted download
+//! leaves no attempt behind, and a restarted agent simply begins it again.
+
+use std::{
+    fs::{self, DirBuilder, File, Permissions},
+    io::{self, Write as _},
+    os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, chown},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::Context as _;
+use tokio::{sync::oneshot, task::JoinHandle};
+
+use super::{
+    cache::Cache,
+    checkpoint::{self, Output, Setup, TaskDir},
+    client::{Client, is_store_failure},
+    datasets::{self, DatasetDownload},
+    fills::Fills,
+    large_files,
+    merge::{Merge, MergeRules},
+    plan::{Directories, PLAN_FILE, Plan, moves_data, needs_secrets},
+    read_ahead,
+    space::Shortfall,
+    user::{self, io_error},
+};
+use crate::data::attempt_dir::{self, AttemptDir, CHECKPOINTS, DataDir, create_private};
+use crate::data::secrets::SecretEnv;
+use crate::data::settings::steps;
+use crate::data::{self, room};
+use crate::system::account::Account;
+use drigs_client::api::{ErrorKind, blob::ChunkStore};
+use drigs_client::blob::{self, Dir, Extractor, Limits, Tree};
+use drigs_client::{
+    rpc::{dialer::Dialer, secret_service::JOB_TOKEN},
+    spawn_blocking,
+};
+use drigs_core::model::{
+    Assignment, AttemptId, Bytes, DatasetSource, Downloads, InputTree, TreeRef, UserName,
+    submit_context::SUBMIT_DIR,
+};
+
+/// Maximum wait for a directory that may be on a hung network file system.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum unpacked size of a job's `--files`, when they are embedded in the job spec as a compressed archive.
+const MAX_INLINE_SIZE: Bytes = Bytes::from_gib(16);
+
+/// The result of downloading everything that an attempt needs before it can start.
+pub struct Staged {
+    pub plan: Plan,
+    pub directories: Directories,
+    pub secrets: Option<SecretEnv>,
+    /// The controller addresses that the job uses to start [steps](drigs_core::model::Steps). Empty for a job that does not use
+    /// steps.
+    pub controllers: Vec<String>,
+    /// Messages for the job's output about the restored snapshot.
+    pub checkpoint_notices: Vec<String>,
+    pub draft: Arc<Draft>,
+    _task_dir: Option<TaskDir>,
+    /// Keeps the datasets from being evicted before the shim holds them.
+    pub dataset_locks: Vec<File>,
+}
+
+/// A temporary directory for downloads, which becomes the attempt's directory when the job starts. Dropping it removes the
+/// directory, unless that has been moved.
+pub struct Draft {
+    path: PathBuf,
+    target: AttemptDir,
+    account: Option<Account>,
+    shortfall: Arc<Shortfall>,
+    _in_use: oneshot::Sender<()>,
+}
+
+/// A failed download, classified by who is at fault, with a message for the user. Only a failure that is the job's own fault counts
+/// against its retry limit.
+pub enum Failure {
+    Job(String),
+    /// The cluster's file store has failed, or a file system has timed out.
+    Cluster(String),
+    /// The job's data does not fit on this worker's disk. Other jobs can still start here.
+    NoRoom(String),
+    Worker(String),
+}
+
+pub struct Download {
+    pub assignment: Assignment,
+    pub account: Option<Account>,
+    pub dir: DataDir,
+    pub client: Client,
+    pub cache: Arc<Cache>,
+    pub fills: Arc<Fills>,
+    pub checkpoint_budget: u64,
+}
+
+impl Download {
+    pub async fn run(self) -> Result<Staged, Failure> {
+        let owner = self.assignment.user.as_ref().map(UserName::as_str);
+        if self.assignment.attempt.is_preparation() {
+            return Box::pin(self.prepare(owner))
+                .await
+                .map_err(|it| Failure::Job(format!("{it:#}")));
+        }
+        let (mut cache_owner, mut margin, mut held) = (owner, room::MARGIN, Vec::new());
+        loop {
+            let (result, missing) = self.stage_and_measure(cache_owner).await;
+            let Some(missing) = missing else { return result.map_err(|error| classify(&error)) };
+            let (dir, spec) = (self.dir.clone(), self.assignment.spec.clone());
+            // Otherwise one of the job's datasets would make room for the next, and the download would never end.
+            let make_room = move || {
+                let own = data::datasets::entries(&dir, &spec).filter_map(|it| it.hold().ok());
+                (Vec::from_iter(own), room::for_attempt(&dir, missing.0, margin))
+            };
+            let (locks, has_freed) = spawn_blocking(make_room).await.unwrap_or_default();
+            held.extend(locks);
+            // Further tries bypass the cache, whose copy of the download may be what did not fit.
+            if cache_owner.take().is_none() && !has_freed {
+                return result.map_err(|error| classify(&error));
+            }
+            margin = margin.saturating_mul(4);
+        }
+    }
+
+    /// Unlike an attempt, a preparation deletes nothing to make room.
+    async fn prepare(&self, owner: Option<&str>) -> anyhow::Result<Staged> {
+        let (dir, spec, cache) =
+            (self.dir.clone(), self.assignment.spec.clone(), self.cache.clone());
+        let (has_room, capacity) =
+            spawn_blocking(move || (read_ahead::has_room(&dir, &spec), cache.capacity())).await?;
+        anyhow::ensure!(has_room, "the disk has too little spare space");
+        read_ahead::read(&self.store(owner), &self.assignment.read_ahead, capacity / 2).await?;
+        self.stage_and_measure(owner).await.0
+    }
+
+    /// Tries the download once. If the disk of the data directory is too full, also returns how much is known to be missing, after
+    /// the partial download is removed.
+    async fn stage_and_measure(
+        &self,
+        owner: Option<&str>,
+    ) -> (anyhow::Result<Staged>, Option<Bytes>) {
+        let (shortfall, mut removal) = (Arc::new(Shortfall::default()), None);
+        let result = self.stage(owner, &shortfall, &mut removal).await;
+        if !lacks_space(&result) {
+            return (result, None);
+        }
+        if let Some(removal) = removal {
+            let _ = tokio::time::timeout(PROBE_TIMEOUT, removal).await;
+        }
+        (result, shortfall.bytes())
+    }
+
+    /// Returns the store that reads through the cache of `owner`, if there is one.
+    fn store(&self, owner: Option<&str>) -> Arc<dyn ChunkStore> {
+        owner.map_or_else(|| self.client.store(), |it| self.cache.wrap(it, self.client.store()))
+    }
+
+    /// Uses the cache of `owner`, or none. Sets `removal` to the task that removes the [`Draft`].
+    async fn stage(
+        &self,
+        owner: Option<&str>,
+        shortfall: &Arc<Shortfall>,
+        removal: &mut Option<JoinHandle<()>>,
+    ) -> anyhow::Result<Staged> {
+        let Assignment { attempt, spec, .. } = &self.assignment;
+        let (remote, account) = (spec.remote(), self.account.as_ref());
+        let target = self.dir.attempt(*attempt);
+        let may_run_there = moves_data(spec)
+            && !spec.has_files()
+            && !spec.uses_container()
+            && spec.working_dir.is_none();
+        let submit_dir = spec.env.get(SUBMIT_DIR).filter(|_| may_run_there).map(PathBuf::from);
+        // The final `.` makes the lookup require the permission to enter.
+        let can_enter = move || Ok(submit_dir.is_some_and(|dir| dir.join(".").is_dir()));
+        let probed = tokio::time::timeout(PROBE_TIMEOUT, user::run(account, can_enter)).await;
+        let has_submit_dir =
+            probed.context("timed out accessing the directory from which the job was submitted; check its file system on this worker")??;
+        let (mut plan, mut directories) =
+            Plan::new(&self.assignment, account.cloned(), &target, has_submit_dir)
+                .map_err(anyhow::Error::msg)?;
+        let mut is_new =
+            plan.checkpoint_dir.as_ref().is_some_and(|it| it.starts_with(target.path()));
+        let mut task_dir = None;
+        if is_new && !spec.uses_container() {
+            let cluster = self.client.cluster_id().await.map_err(blob::Error::from)?;
+            let name = TaskDir::name(&cluster, attempt.task);
+            let (data, target) = (self.dir.clone(), target.clone());
+            let claim = move || {
+                let claimed = TaskDir::claim(&name, &data, &target, (&mut plan, &mut directories));
+                claimed.map(|(dir, is_new)| (Some(dir), is_new, plan, directories))
+            };
+            (task_dir, is_new, plan, directories) =
+                spawn_blocking(claim).await?.context("cannot create the checkpoint directory")?;
+        }
+        let mut setup = Setup::new(&directories, task_dir.as_ref(), self.checkpoint_budget);
+        let path = self.dir.staging().join(format!("{attempt}-{:x}", rand::random::<u64>()));
+        let (draft, task) = Draft::new(path, target, account.cloned(), shortfall.clone());
+        *removal = Some(task);
+        let saved = plan.clone();
+        let created =
+            spawn_blocking(move || draft.create(&saved).map(|()| Arc::new(draft))).await?;
+        let draft =
+            created.with_context(|| format!("cannot write to {}", self.dir.root().display()))?;
+
+        let (dialer, wanted) = match spec.batch().steps {
+            Some(_) => {
+                let dialer = self.client.dialer().await.map_err(blob::Error::from)?;
+                (Some(dialer), "access token and secrets")
+            }
+            None => (None, "secrets"),
+        };
+        let secrets = self.secrets(dialer.as_ref().and_then(Dialer::proxy_url)).await;
+        let secrets = secrets.with_context(|| format!("cannot fetch the job's {wanted}"))?;
+        if let Some(packed) = spec.files.as_ref().and_then(|files| files.packed.clone()) {
+            let draft = draft.clone();
+            let unpacked =
+                blob::on_thread(move || unpack(&packed, &draft.enter(&draft.target.files())?));
+            unpacked.await.context("cannot unpack the job's files")?;
+        }
+        if let Some(files) = remote.files {
+            let extracted = Box::pin(self.fetch_files(files, &draft, owner));
+            extracted.await.context("cannot download the job's files")?;
+        }
+        let mut checkpoint_notices = Vec::new();
+        if !remote.inputs.is_empty() || remote.checkpoint_sync {
+            let snapshots = self.fetch_inputs(&plan, &draft, &self.store(owner)).await?;
+            if let Some(path) = plan.checkpoint_dir.clone() {
+                let results_file =
+                    data::results::path(&draft.target, spec.uses_container() || account.is_some());
+                if let Some(own) = snapshots.first() {
+                    let restored = Box::pin(self.restore_outputs(
+                        self.store(owner),
+                        *own,
+                        &plan,
+                        &draft,
+                        &results_file,
+                    ));
+                    let context = "cannot restore the artifacts and results of the earlier attempt";
+                    match restored.await.map_err(|error| explain_denial(error, &plan)) {
+                        // The job can still resume from its checkpoint.
+                        Err(blob::Error::Refused(cause)) => {
+                            checkpoint_notices.push(format!("{context}: {cause}"))
+                        }
+                        result => result.context(context)?,
+                    }
+                }
+                (setup.results_file, setup.interval) =
+                    (Some(results_file), spec.checkpoint.as_ref().map(|it| it.interval));
+                let (store, enter) = (self.store(owner), draft.clone().checkpoint_opener(path));
+                let restored = checkpoint::restore(&store, &snapshots, enter, is_new, &mut setup);
+                checkpoint_notices.extend(
+                    restored.await.context("cannot restore the job's checkpoint directory")?,
+                );
+                let draft = draft.clone();
+                let written = spawn_blocking(move || setup.write(&draft.path)).await?;
+                written
+                    .with_context(|| format!("cannot write to {}", self.dir.root().display()))?;
+            }
+        }
+        let dataset_locks = self.fetch_datasets(&draft).await?;
+        let controllers = dialer.as_ref().map(Dialer::addresses).unwrap_or_default();
+        Ok(Staged {
+            plan,
+            directories,
+            secrets,
+            controllers,
+            checkpoint_notices,
+            draft,
+            _task_dir: task_dir,
+            dataset_locks,
+        })
+    }
+
+    async fn restore_outputs(
+        &self,
+        store: Arc<dyn ChunkStore>,
+        snapshot: TreeRef,
+        plan: &Plan,
+        draft: &Arc<Draft>,
+        results_file: &Path,
+    ) -> blob::Result<()> {
+        let dirs = [plan.working_dir.clone(), results_file.parent().map(Path::to_owned)];
+        for (output, path) in Output::ALL.into_iter().zip(dirs) {
+            let (draft, Some(path)) = (draft.clone(), path) else { continue };
+            let own = path.strip_prefix(draft.target.path()).map(|it| draft.path.join(it)).ok();
+            let is_new = own.is_some();
+            let enter = move || {
+                if let Some(own) =
+                    own.as_ref().filter(|_| draft.account.is_some() && output == Output::Results)
+                {
+                    let created = attempt_dir::create_owned_dir(own, draft.account.as_ref());
+                    created
+                        .and_then(|()| attempt_dir::allow_traversal(&draft.path))
+                        .map_err(io_error("create", own))?;
+                }
+                draft.enter(&path)
+            };
+            checkpoint::restore_outputs(
+                &store,
+                snapshot,
+                plan.node,
+                output,
+                Arc::new(enter),
+                is_new,
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Downloads the files that were submitted with the job.
+    async fn fetch_files(
+        &self,
+        files: TreeRef,
+        draft: &Arc<Draft>,
+        owner: Option<&str>,
+    ) -> blob::Result<()> {
+        let (tree, draft) = (Tree::open(&self.store(owner), files.root).await?, draft.clone());
+        let open = move || {
+            let dir = draft.enter(&draft.target.files())?;
+            draft.shortfall.ensure_space(&dir, files.size)?;
+            Extractor::new(&dir, Limits::with_size(files.size.0))
+        };
+        large_files::extract(&tree, owner.map(|it| (&self.cache, it)), open).await
+    }
+
+    /// Fetches the job's secrets from the controllers, as environment variables. If the job reaches the controllers through a
+    /// `proxy`, that URL is added as a secret too, because it may contain a password.
+    async fn secrets(&self, proxy: Option<&str>) -> blob::Result<Option<SecretEnv>> {
+        if !needs_secrets(&self.assignment.spec) {
+            return Ok(None);
+        }
+        let mut values = self.client.secrets().await.map_err(|error| {
+            match error.kind == ErrorKind::NotFound {
+                // The user has deleted the secret.
+                true => blob::Error::NotFound(error.message),
+                false => error.into(),
+            }
+        })?;
+        let token = values.remove(JOB_TOKEN);
+        let variables = values.iter().map(|(name, value)| (name.as_str(), value.0.as_slice()));
+        let context = String::from("cannot prepare the job's secrets as environment variables");
+        let store = || {
+            let env = SecretEnv::new(variables)?;
+            token.iter().try_for_each(|token| env.add(steps::TOKEN, &token.0))?;
+            proxy.iter().try_for_each(|url| env.add(steps::PROXY, url.as_bytes()))?;
+            Ok(Some(env))
+        };
+        store().map_err(|source| blob::Error::Io { context, source })
+    }
+
+    /// Downloads the job's stored datasets, and links those that have a directory. Returns the locks that keep them on this worker.
+    async fn fetch_datasets(&self, draft: &Arc<Draft>) -> anyhow::Result<Vec<File>> {
+        let (mut locks, mut stored) = (Vec::new(), 0..);
+        for (index, used) in (0..).zip(&self.assignment.spec.project().datasets) {
+            let dataset = used.resolved.as_ref().context("a dataset of the job has no version")?;
+            let failed = || format!("cannot provide the dataset {}", dataset.id);
+            if let Some(entry) = data::datasets::entry(&self.dir, dataset) {
+                let (held, owner) = (entry.clone(), dataset.id.owner.clone());
+                let hold =
+                    move || held.hold().and_then(|it| held.set_owner(owner.as_str()).map(|()| it));
+                let held = spawn_blocking(hold).await?.with_context(failed)?;
+                locks.push(held.try_clone()?);
+                if let DatasetSource::Stored { tree, path: part } = dataset.source.clone() {
+                    let (account, shortfall) = (self.account.clone(), draft.shortfall.clone());
+                    let (name, shared, fills) =
+                        (dataset.directory_name(), dataset.shared, self.fills.clone());
+                    let download = DatasetDownload {
+                        entry,
+                        name,
+                        fills,
+                        tree,
+                        part,
+                        shared,
+                        account,
+                        shortfall,
+                    };
+                    let own = Client { dataset: Some(index), ..self.client.clone() };
+                    let attempt = AttemptId::preparation(own.attempt.task.job, 0);
+                    let preparation = Client { attempt, dataset: stored.next(), ..own.clone() };
+                    Box::pin(download.run(held, own, preparation)).await.with_context(failed)?;
+                }
+            }
+            if let Some(name) = used.link().map(str::to_owned) {
+                let (draft, target) = (draft.clone(), data::datasets::path(&self.dir, dataset));
+                let link =
+                    move || datasets::link(&draft.enter(&draft.target.files())?, &name, &target);
+                blob::on_thread(link).await.with_context(failed)?;
+            }
+        }
+        Ok(locks)
+    }
+
+    /// Downloads the artifacts of other jobs, and returns the snapshots of the task's checkpoint directory.
+    async fn fetch_inputs(
+        &self,
+        plan: &Plan,
+        draft: &Arc<Draft>,
+        cached: &Arc<dyn ChunkStore>,
+    ) -> anyhow::Result<Vec<TreeRef>> {
+        let listed = self.client.downloads().await.map_err(blob::Error::from);
+        let Downloads { inputs, checkpoints } =
+            listed.context("cannot find the job's inputs and checkpoints")?;
+
+        for nodes in
+            inputs.chunk_by(|a, b| (a.job, &a.path, &a.directory) == (b.job, &b.path, &b.directory))
+        {
+            fetch_input(nodes, plan, draft, cached).await?;
+        }
+        Ok(checkpoints)
+    }
+}
+
+impl Draft {
+    fn new(
+        path: PathBuf,
+        target: AttemptDir,
+        account: Option<Account>,
+        shortfall: Arc<Shortfall>,
+    ) -> (Draft, JoinHandle<()>) {
+        // A task removes the directory, because the last owner may be a thread with the job user's rights.
+        let ((_in_use, dropped), unused) = (oneshot::channel(), path.clone());
+        let removal = drigs_client::spawn(async move {
+            let _ = dropped.await;
+            let _ = spawn_blocking(move || crate::system::tree::remove(&unused)).await;
+        });
+        (Draft { path, target, account, shortfall, _in_use }, removal)
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    fn create(&self, plan: &Plan) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
+        self.shortfall.set_own_disk(&self.path)?;
+        let mut file = create_private(&self.path.join(PLAN_FILE))?;
+        file.write_all(&serde_json::to_vec(plan)?)?;
+        if plan.has_results() {
+            file.sync_all()?;
+        }
+        let used = [&plan.working_dir, &plan.checkpoint_dir];
+        for dir in [self.target.files(), self.target.path().join(CHECKPOINTS)] {
+            if !used.iter().any(|it| it.as_ref() == Some(&dir)) {
+                continue;
+            }
+            let dir = self.path.join(dir.file_name().unwrap_or_default());
+            fs::create_dir(&dir)?;
+            if let Some(account) = &self.account {
+                fs::set_permissions(&dir, Permissions::from_mode(0o700))?;
+                chown(&dir, Some(account.uid), Some(account.gid))?;
+                // The job must traverse the attempt's directory, `attempts/` and the data directory.
+                let parents = self.target.path().ancestors().skip(1).take(2);
+                parents.chain([self.path()]).try_for_each(attempt_dir::allow_traversal)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a function that opens the checkpoint directory `path`, and creates it if necessary.
+    fn checkpoint_opener(self: Arc<Self>, path: PathBuf) -> checkpoint::Enter {
+        Arc::new(move || {
+            if path.starts_with(self.target.path()) {
+                return self.enter(&path);
+            }
+            user::switch_thread(self.account.as_ref())?;
+            self.shortfall.set_destination(None);
+            fs::create_dir_all(&path).map_err(io_error("create", &path))?;
+            user::open_dir(&path).inspect(|it| self.shortfall.set_destination(Some(it)))
+        })
+    }
+
+    /// Opens a directory to download into, after switching the calling thread to the job's Unix user.
+    ///
+    /// `path` is where the job will find the directory. The attempt's own directory does not exist until the download ends, so a
+    /// path inside it is mapped to the same place in the temporary download directory.
+    fn enter(&self, path: &Path) -> blob::Result<Dir> {
+        let own = user::open_dir(&self.path)?;
+        user::switch_thread(self.account.as_ref())?;
+        self.shortfall.set_destination(Some(&own));
+        match path.strip_prefix(self.target.path()) {
+            Ok(below) => user::create_below(&own, below),
+            Err(_) => user::open_dir(path).inspect(|it| self.shortfall.set_destination(Some(it))),
+        }
+    }
+}
+
+/// Downloads the artifacts of an earlier task into the working directory of a job that uses them as input. `nodes` lists that
+/// task's uploads, one from each of its nodes. If the job asks for only one path, it is enough that one of the uploads contains it.
+async fn fetch_input(
+    nodes: &[InputTree],
+    plan: &Plan,
+    draft: &Arc<Draft>,
+    store: &Arc<dyn ChunkStore>,
+) -> anyhow::Result<()> {
+    let Some(InputTree { job, path, directory, .. }) = nodes.first() else { return Ok(()) };
+    let base = plan.working_dir.clone().unwrap_or_default();
+    let is_default = Path::new(directory).starts_with(format!("inputs/{job}"));
+    let mut rules = MergeRules {
+        protects_existing: !is_default && !base.starts_with(draft.target.path()),
+        supplied: (nodes.len() > 1).then(Default::default),
+    };
+    let mut missing = 0;
+    for node in nodes {
+        let (part, into) = (path.as_deref().unwrap_or(""), (base.clone(), directory.as_str()));
+        let mut result = extract(store, node.tree, part, draft, into.clone(), rules.clone()).await;
+        // A task on another worker has just created the same directory on a shared file system.
+        if matches!(&result, Err(blob::Error::Io { source, .. }) if source.kind() == io::ErrorKind::DirectoryNotEmpty)
+        {
+            result = extract(store, node.tree, part, draft, into, rules.clone()).await;
+        }
+        match result {
+            Err(blob::Error::NotFound(_)) if missing + 1 < nodes.len() => missing += 1,
+            result => {
+                let result = result.map_err(|error| explain_denial(error, plan));
+                rules = result.with_context(|| {
+                    format!(
+                        "cannot download the artifacts of job {job} to `{directory}` in {}",
+                        base.display()
+                    )
+                })?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// If `error` says that the working directory is not writable, adds the job's Unix user and a suggested fix to it.
+fn explain_denial(error: blob::Error, plan: &Plan) -> blob::Error {
+    let denials = [io::ErrorKind::PermissionDenied, io::ErrorKind::ReadOnlyFilesystem];
+    if !matches!(&error, blob::Error::Io { source, .. } if denials.contains(&source.kind())) {
+        return error;
+    }
+    let user = plan.account.as_ref().map_or("the worker's own user", |it| it.name.as_str());
+    blob::Error::Refused(format!(
+        "{error}; the job runs as {user}: use --files to give the job its own working directory, or --chdir to choose a writable directory"
+    ))
+}
+
+/// Downloads stored files into the directory `base/below`. `tree` identifies the upload, and `part` is the path within it to
+/// download, or empty for all of it.
+///
+/// `rules` says which existing files may be overwritten. Returns `rules` extended with the downloaded paths, to pass to the next
+/// call if the same job input consists of several uploads.
+async fn extract(
+    store: &Arc<dyn ChunkStore>,
+    tree: TreeRef,
+    part: &str,
+    draft: &Arc<Draft>,
+    (base, below): (PathBuf, &str),
+    mut rules: MergeRules,
+) -> blob::Result<MergeRules> {
+    let (draft, below, is_whole) = (draft.clone(), PathBuf::from(below), part.is_empty());
+    let write = move |download: blob::Download| {
+        let dir = user::create_below(&draft.enter(&base)?, &below)?;
+        if is_whole {
+            draft.shortfall.ensure_space(&dir, tree.size)?;
+        }
+        let mut extractor = Extractor::new(&dir, Limits::with_size(tree.size.0))?;
+        download.copy_to(&mut Merge { rules: &mut rules, dir: &dir, sink: &mut extractor })?;
+        extractor.finish().map(|()| rules)
+    };
+    Tree::open(store, tree.root).await?.download(Path::new(part), write).await
+}
+
+fn unpack(packed: &[u8], dir: &Dir) -> blob::Result<()> {
+    let limits = Limits::with_size(MAX_INLINE_SIZE.0);
+    let mut archive = zstd::Decoder::new(packed).map_err(io_error("decompress", "--files"))?;
+    let mut extractor = Extractor::new(dir, limits)?.allow_external_links();
+    blob::read_tar(&mut archive, limits, &mut extractor)?;
+    extractor.finish()
+}
+
+/// Whether `error` means that the disk is full. An exceeded user quota does not count.
+fn is_disk_full(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::StorageFull
+}
+
+fn lacks_space(result: &anyhow::Result<Staged>) -> bool {
+    result.as_ref().is_err_and(|error| io_cause(error).is_some_and(is_disk_full))
+}
+
+fn io_cause(error: &anyhow::Error) -> Option<&io::Error> {
+    match error.downcast_ref() {
+        Some(blob::Error::Io { source, .. }) => Some(source),
+        Some(_) | None => error.downcast_ref(),
+    }
+}
+
+fn classify(error: &anyhow::Error) -> Failure {
+    let message = error.chain().take(2).map(ToString::to_string).collect::<Vec<_>>().join(": ");
+    let machine_errors =
+        [libc::EIO, libc::EAGAIN, libc::ENOMEM, libc::ENFILE, libc::EMFILE, libc::ESTALE];
+    match error.downcast_ref() {
+        Some(blob::Error::Io { source, .. }) if is_disk_full(source) => Failure::NoRoom(message),
+        Some(blob::Error::Io { source, .. })
+            if source.raw_os_error().is_some_and(|it| machine_errors.contains(&it)) =>
+        {
+            Failure::Worker(message)
+        }
+        Some(error) if is_store_failure(error) => Failure::Cluster(message),
+        None if error.is::<tokio::time::error::Elapsed>() => Failure::Cluster(message),
+        None if error.is::<io::Error>() => Failure::Worker(message),
+        Some(_) | None => Failure::Job(message),
+    }
+}

@@ -1,0 +1,95 @@
+//! Sends files of a job's working directory to `drigs cp`, while the job runs and for as long as the worker keeps its attempt.
+
+use std::path::{Path, PathBuf};
+
+use tokio_util::io::SyncIoBridge;
+
+use super::{
+    plan::Plan,
+    user::{self, io_error},
+    working_dir::WorkingDir,
+};
+use crate::data::attempt_dir::DataDir;
+use crate::system::{account::Account, env::JOB_USER};
+use drigs_client::api::{ApiError, stream::Duplex};
+use drigs_client::blob;
+use drigs_core::model::AttemptId;
+
+const FRAME_BYTES: usize = 256 << 10;
+
+/// An attempt's working directory, and the account with whose rights it is read.
+pub struct Location {
+    account: Option<Account>,
+    place: Place,
+}
+
+enum Place {
+    /// A directory that the worker created for the attempt. The worker opens it, because the job's user cannot enter `finished/`.
+    Private(WorkingDir),
+    /// A directory that the job's user chose, and must open. The job ran in `preferred` if it could enter that.
+    Chosen { preferred: Option<PathBuf>, path: PathBuf, alias: Option<PathBuf> },
+}
+
+impl Location {
+    /// Looks up the working directory of an attempt that has started. Blocks.
+    ///
+    /// With an `owner`, ignores another user's attempt of the same id, which may remain from another cluster or generation.
+    pub fn find(data_dir: &DataDir, id: AttemptId, owner: Option<&str>) -> blob::Result<Location> {
+        // The directory may move to `finished/` during the first try.
+        Location::read(data_dir, id, owner).or_else(|_| Location::read(data_dir, id, owner))
+    }
+
+    /// Writes `path`, which is relative to the working directory, to `stream`.
+    pub async fn serve(self, path: String, stream: Duplex) -> Result<(), ApiError> {
+        let mut writer = std::io::BufWriter::with_capacity(FRAME_BYTES, SyncIoBridge::new(stream));
+        let send = move || {
+            let sent = blob::serve_files(self.enter()?.root(), Path::new(&path), &mut writer);
+            sent.and_then(|()| std::io::Write::flush(&mut writer)).map_err(io_error("send", &path))
+        };
+        Ok(blob::on_thread(send).await?)
+    }
+
+    fn read(data_dir: &DataDir, id: AttemptId, owner: Option<&str>) -> blob::Result<Location> {
+        let gone = || {
+            blob::Error::NotFound(format!("the worker no longer has the directory of attempt {id}"))
+        };
+        let dir = data_dir.find(id).ok_or_else(gone)?;
+        let plan = Plan::read(&dir).map_err(io_error("read", dir.path()))?;
+        let launch = dir.prepared().map_err(io_error("read", dir.path()))?.launch;
+        if owner.is_some() && owner != launch.env.get(JOB_USER).map(String::as_str) {
+            return Err(gone());
+        }
+        let (account, preferred, path, alias) = match plan {
+            Some(Plan { account, working_dir: Some(path), alias, .. }) => {
+                (account, None, path, alias)
+            }
+            Some(_) | None if launch.is_contained() => {
+                return Err(blob::Error::NotFound(String::from(
+                    "the job's working directory exists only inside its container; use `drigs exec JOB -- tar c PATH` while it runs, or submit with --artifacts",
+                )));
+            }
+            Some(_) | None => {
+                let preferred = launch.preferred_dir.map(PathBuf::from);
+                (launch.account, preferred, PathBuf::from(launch.working_dir), None)
+            }
+        };
+        if path != data_dir.attempt(id).files() {
+            return Ok(Location { account, place: Place::Chosen { preferred, path, alias } });
+        }
+        let names = alias.into_iter().chain([path]).collect();
+        let files = WorkingDir { dir: user::open_dir(&dir.files())?, names };
+        Ok(Location { account, place: Place::Private(files) })
+    }
+
+    /// Switches the calling thread to the job's user, and opens the working directory.
+    fn enter(self) -> blob::Result<WorkingDir> {
+        user::switch_thread(self.account.as_ref())?;
+        match self.place {
+            Place::Private(dir) => Ok(dir),
+            Place::Chosen { preferred, path, alias } => {
+                let preferred = preferred.filter(|it| it.join(".").is_dir());
+                WorkingDir::open(&preferred.unwrap_or(path), alias)
+            }
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! Decides where an attempt's working directory and checkpoints are on this machine, and records what must be uploaded.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::{self, ErrorKind},
+    path::{Path, PathBuf},
+};
+
+use serde::{Deserialize, Serialize};
+
+use super::glob;
+use crate::data::attempt_dir::{AttemptDir, CHECKPOINTS};
+use crate::data::settings::checkpoints::Checkpoints;
+use crate::system::account::Account;
+use drigs_core::model::{Assignment, JobSpec, submit_context::SUBMIT_DIR};
+
+pub const PLAN_FILE: &str = "staging.json";
+/// The path under which a container sees checkpoints that are in the attempt's directory.
+const CONTAINER_ROOT: &str = "/drigs-job";
+
+/// What the worker must know to upload an attempt's artifacts and checkpoints. Saved to disk to survive a restart, so fields may be
+/// added but never changed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plan {
+    /// The Unix user as which the job's files are accessed; `None` for the worker daemon's own user.
+    pub account: Option<Account>,
+    /// The host path of the working directory; `None` if it exists only inside a container, or is chosen when the job starts.
+    pub working_dir: Option<PathBuf>,
+    /// Another path under which the job sees its working directory: in its container, or as the start of `$DRIGS_CHECKPOINT_DIR`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub alias: Option<PathBuf>,
+    pub artifacts: Vec<String>,
+    /// The host path of the checkpoint directory, if checkpoints are uploaded.
+    pub checkpoint_dir: Option<PathBuf>,
+    /// This worker's index among the attempt's nodes.
+    pub node: u32,
+    pub nodes: u32,
+}
+
+/// The directories of an attempt as the job sees them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Directories {
+    /// Whether the job's working directory is newly created for it, inside the attempt's directory.
+    pub is_private: bool,
+    pub checkpoint_dir: Option<String>,
+    /// Additional bind mounts of a container, from host path to container path.
+    pub volumes: BTreeMap<String, String>,
+}
+
+/// Whether a job must be staged before it starts. Staging downloads the job's files, inputs and secrets. It also records the job's
+/// directories on this worker, which later uploads and `drigs cp` need.
+pub fn needs_staging(spec: &JobSpec) -> bool {
+    // `drigs cp` reads a container's directory with the rights of an account that only the plan records.
+    let has_container_dir = spec.uses_container() && spec.working_dir.is_some();
+    spec.has_files()
+        || moves_data(spec)
+        || needs_secrets(spec)
+        || has_container_dir
+        || !spec.project().datasets.is_empty()
+}
+
+/// Whether the worker must fetch secret values for the job: the user's secrets, or the access token of a job with steps.
+pub fn needs_secrets(spec: &JobSpec) -> bool {
+    !spec.remote().secrets.is_empty() || spec.batch().steps.is_some()
+}
+
+/// Whether the job has inputs, artifacts or synced checkpoints.
+pub fn moves_data(spec: &JobSpec) -> bool {
+    let remote = spec.remote();
+    !remote.artifacts.is_empty() || !remote.inputs.is_empty() || remote.checkpoint_sync
+}
+
+impl Plan {
+    /// Chooses an attempt's working and checkpoint directories. `has_submit_dir` says whether the job's user can enter the
+    /// directory from which the job was submitted. Fails with a message for the user if inputs or artifacts would be in a directory
+    /// that exists only inside the container.
+    pub fn new(
+        assignment: &Assignment,
+        account: Option<Account>,
+        dir: &AttemptDir,
+        has_submit_dir: bool,
+    ) -> Result<(Plan, Directories), String> {
+        let Assignment { spec, node, nodes, .. } = assignment;
+        let remote = spec.remote();
+        let container = spec.container.as_ref().filter(|_| spec.uses_container());
+        let checkpoints = Checkpoints::of(assignment).filter(|_| remote.checkpoint_sync);
+        let named = checkpoints.and_then(|it| it.dir).map(PathBuf::from);
+        let needs_host_dir = !remote.artifacts.is_empty() || !remote.inputs.is_empty();
+        let needs_dir = match container {
+            Some(_) => needs_host_dir || named.as_ref().is_some_and(|dir| dir.is_relative()),
+            None => moves_data(spec),
+        };
+        let submit_dir = spec.env.get(SUBMIT_DIR).filter(|_| has_submit_dir && container.is_none());
+        let existing = spec.working_dir.as_ref().or(submit_dir).map(PathBuf::from);
+        let is_private = spec.has_files()
+            || spec.project().links_datasets()
+            || (needs_dir && existing.is_none());
+        let inside = if is_private { Some(dir.files()) } else { existing };
+        let on_host = |path: &Path| match container {
+            Some(container) if !path.starts_with(dir.path()) => host_path(path, &container.volumes),
+            Some(_) | None => Some(path.to_owned()),
+        };
+
+        let working_dir = inside.as_deref().and_then(on_host);
+        if needs_host_dir && working_dir.is_none() {
+            return Err(String::from(
+                "--artifacts and --input cannot reach a working directory that exists only inside the container; remove --chdir, or mount the directory with --volume",
+            ));
+        }
+        let alias = inside.clone().filter(|it| Some(it) != working_dir.as_ref());
+        let index = assignment.attempt.task.index;
+        let artifacts = match &spec.sweep {
+            Some(sweep) => {
+                remote.artifacts.iter().map(|it| sweep.path(it, index, glob::escape)).collect()
+            }
+            None => remote.artifacts.clone(),
+        };
+        let mut plan = Plan {
+            account,
+            working_dir,
+            alias,
+            artifacts,
+            checkpoint_dir: None,
+            node: *node,
+            nodes: *nodes,
+        };
+        let mut directories = Directories { is_private, ..Directories::default() };
+        if remote.checkpoint_sync {
+            let private = dir.path().join(CHECKPOINTS);
+            let seen = named.map_or(private.clone(), |it| inside.unwrap_or_default().join(it));
+            let mut seen: PathBuf = seen.components().collect();
+            let host = on_host(&seen).unwrap_or_else(|| private.clone());
+            // The attempt's own path changes with each attempt. Native jobs get a constant one from `TaskDir`.
+            if let Some(below) = container.and(seen.strip_prefix(dir.path()).ok()) {
+                if host != private {
+                    let files = format!("{CONTAINER_ROOT}/files");
+                    plan.alias = Some(PathBuf::from(&files));
+                    directories.volumes.insert(text(&dir.files()), files);
+                }
+                seen = Path::new(CONTAINER_ROOT).join(below);
+            }
+            // Docker follows links as root, so never mount a path that the job's files can replace.
+            if container.is_some() && host == private {
+                directories.volumes.insert(text(&private), text(&seen));
+            }
+            directories.checkpoint_dir = Some(text(&seen));
+            plan.checkpoint_dir = Some(host);
+        }
+        Ok((plan, directories))
+    }
+
+    /// Reads an attempt's `staging.json`, which says where its files are and what to upload. Returns `None` if there is no such
+    /// file, as for a job that transfers no files.
+    pub fn read(dir: &AttemptDir) -> io::Result<Option<Plan>> {
+        match fs::read(dir.path().join(PLAN_FILE)) {
+            Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Whether the job has artifacts or checkpoints to upload.
+    pub fn has_results(&self) -> bool {
+        !self.artifacts.is_empty() || self.checkpoint_dir.is_some()
+    }
+}
+
+/// Maps a path inside a container to the host, through the innermost volume that contains it.
+pub fn host_path(path: &Path, volumes: &BTreeMap<String, String>) -> Option<PathBuf> {
+    let covering = volumes.iter().filter_map(|(source, target)| {
+        // A target may end in options, such as `:ro`.
+        Some((Path::new(source), path.strip_prefix(target.split(':').next()?).ok()?))
+    });
+    let (source, rest) = covering.min_by_key(|(_, rest)| rest.components().count())?;
+    source.is_absolute().then(|| source.join(rest))
+}
+
+fn text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_form_is_stable() {
+        let golden = r#"{"account":null,"working_dir":"/w","artifacts":["out"],"checkpoint_dir":"/c","node":1,"nodes":2}"#;
+        let plan: Plan = serde_json::from_str(golden).unwrap();
+        assert!(plan.has_results());
+        assert_eq!(serde_json::to_string(&plan).unwrap(), golden);
+    }
+
+    #[test]
+    fn a_container_path_maps_through_the_innermost_volume() {
+        let volumes = [("/a", "/data:rw"), ("/b", "/data/runs"), ("named", "/cache")];
+        let volumes = volumes.map(|(source, target)| (source.to_owned(), target.to_owned())).into();
+        let host = |path: &str| host_path(Path::new(path), &volumes);
+        assert_eq!(host("/data/x"), Some("/a/x".into()));
+        assert_eq!(host("/data/runs/7"), Some("/b/7".into()));
+        assert_eq!((host("/database"), host("/cache/x")), (None, None));
+    }
+}

@@ -1,0 +1,370 @@
+//! Owns the download and upload tasks of a worker's attempts.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use tokio::{
+    sync::{Mutex, mpsc, oneshot, watch},
+    task::{AbortHandle, JoinSet},
+};
+use tracing::info;
+
+use super::{
+    artifacts,
+    cache::Cache,
+    checkpoint,
+    client::{Client, Connection},
+    download::{Download, Failure, Staged},
+    fills::Fills,
+    log,
+    plan::Plan,
+    store_waits::RoomWaits,
+    upload::{UPLOADED, Upload},
+};
+use crate::agent::config::Config;
+use crate::data::attempt_dir::{DataDir, KEEP, create_private, remove_tree};
+use crate::system::{account::Account, clock::wall_clock};
+use drigs_client::spawn_blocking;
+use drigs_core::model::{Assignment, AttemptId, Bytes, EndReason, Ending, JobId};
+
+/// How long the download of a job's input data is retried while the cluster's file store is failing. Giving up early is cheap,
+/// because the job has not started yet and its task is simply scheduled again.
+const DOWNLOAD_RETRY: Duration = Duration::from_secs(120);
+/// How long the upload of a job's results is retried while the cluster's file store fails. It is long, because the job fails
+/// afterwards, and its results are then only on this worker.
+const UPLOAD_RETRY: Duration = Duration::from_secs(1800);
+
+/// How long the uploads of a cancelled or preempted job are retried while the cluster's file store fails. It is short, because
+/// other jobs are waiting for the resources.
+const STOPPING_RETRY: Duration = Duration::from_secs(30);
+/// A preparation usually arrives as a job starts, and would slow that job's setup while its GPUs wait.
+const PREPARATION_DELAY: Duration = Duration::from_secs(1);
+
+/// The running downloads and uploads of all attempts on this worker. Dropping this value cancels them.
+pub struct Transfers {
+    dir: DataDir,
+    worker: String,
+    pub cache: Arc<Cache>,
+    pub room: Arc<RoomWaits>,
+    pub fills: Arc<Fills>,
+    budget: Arc<log::Budget>,
+    checkpoint_budget: u64,
+    connection: watch::Sender<Option<Arc<Connection>>>,
+    tasks: JoinSet<Option<Finished>>,
+    active: BTreeMap<AttemptId, Transfer>,
+    /// See [`Client::reads`].
+    reads: watch::Sender<()>,
+    /// Each attempt sends at most once.
+    captured: (mpsc::UnboundedSender<AttemptId>, mpsc::UnboundedReceiver<AttemptId>),
+    /// One lock per job. It makes the tasks of a job array download one at a time, so that all but the first find the data in the
+    /// cache.
+    turns: BTreeMap<JobId, Weak<Mutex<()>>>,
+}
+
+/// What a background task returns. A download also returns its data.
+type Finished = (AttemptId, Event, Option<Box<Staged>>);
+
+pub enum Event {
+    /// The result is ready for [`Transfers::take_download`].
+    Downloaded,
+    DownloadFailed(Failure),
+    /// The attempt has exited, and other jobs can no longer affect what it uploads.
+    Captured,
+    /// The attempt's final uploads have ended, so the agent can report this outcome to the leader.
+    Uploaded(Ending),
+}
+
+/// The handles of an attempt's background task.
+struct Transfer {
+    task: AbortHandle,
+    transferred: Arc<AtomicU64>,
+    retry_for: watch::Sender<Duration>,
+    staged: Option<Box<Staged>>,
+    /// Tells an upload that its job has exited.
+    exit: Option<oneshot::Sender<(Ending, bool)>>,
+    has_results: bool,
+    _dataset_locks: Vec<File>,
+}
+
+impl Transfer {
+    fn new(task: AbortHandle, client: &Client, retry_for: watch::Sender<Duration>) -> Transfer {
+        let transferred = client.transferred.clone();
+        Transfer {
+            task,
+            transferred,
+            retry_for,
+            staged: None,
+            exit: None,
+            has_results: false,
+            _dataset_locks: Vec::new(),
+        }
+    }
+}
+
+impl Transfers {
+    pub fn new(config: &Config, dir: DataDir) -> Transfers {
+        // An earlier agent's downloads have other names than the new ones, so their removal can run in the background.
+        let drafts: Vec<_> = fs::read_dir(dir.staging()).into_iter().flatten().flatten().collect();
+        spawn_blocking(move || drafts.iter().for_each(|it| _ = remove_tree(&it.path())));
+        Transfers {
+            worker: config.name.to_string(),
+            cache: Cache::new(dir.root(), config.cache_size.0),
+            budget: log::Budget::new(config.ephemeral),
+            checkpoint_budget: config.checkpoint_budget.0,
+            connection: watch::Sender::new(None),
+            tasks: JoinSet::new(),
+            room: Arc::default(),
+            fills: Arc::default(),
+            active: BTreeMap::new(),
+            turns: BTreeMap::new(),
+            reads: watch::Sender::default(),
+            captured: mpsc::unbounded_channel(),
+            dir,
+        }
+    }
+
+    /// Sets the controller connection that downloads and uploads use. With `None`, they wait for the next connection.
+    pub fn set_connection(&self, connection: Option<Connection>) {
+        self.connection.send_replace(connection.map(Arc::new));
+    }
+
+    /// Trims the cache, and removes the checkpoint directories that no attempt needs.
+    pub fn prune(&self) {
+        let (cache, dir) = (self.cache.clone(), self.dir.clone());
+        spawn_blocking(move || cache.trim());
+        spawn_blocking(move || checkpoint::sweep(&dir));
+    }
+
+    pub fn download(&mut self, assignment: Assignment, account: Option<Account>) {
+        let attempt = assignment.attempt;
+        info!(%attempt, "staging the job's data");
+        let remote = assignment.spec.remote();
+        let uses_cache = remote.files.is_some() || !remote.inputs.is_empty();
+        self.turns.retain(|_, turn| turn.strong_count() > 0);
+        let turn = self.turns.get(&attempt.task.job).and_then(Weak::upgrade).unwrap_or_default();
+        self.turns.insert(attempt.task.job, Arc::downgrade(&turn));
+        let (dir, cache, fills) = (self.dir.clone(), self.cache.clone(), self.fills.clone());
+        let (retry_for, checkpoint_budget) =
+            (watch::Sender::new(DOWNLOAD_RETRY), self.checkpoint_budget);
+        let client = self.client(attempt, retry_for.subscribe());
+        let download = Download {
+            assignment,
+            account,
+            dir,
+            client: client.clone(),
+            cache,
+            fills,
+            checkpoint_budget,
+        };
+        let download = Box::pin(download.run());
+        let task = self.tasks.spawn(async move {
+            if attempt.is_preparation() {
+                tokio::time::sleep(PREPARATION_DELAY).await;
+            }
+            let _turn = if uses_cache { Some(turn.lock().await) } else { None };
+            Some(match download.await {
+                Ok(staged) => (attempt, Event::Downloaded, Some(Box::new(staged))),
+                Err(failure) => (attempt, Event::DownloadFailed(failure), None),
+            })
+        });
+        self.active.insert(attempt, Transfer::new(task, &client, retry_for));
+    }
+
+    /// Returns the finished download of an attempt, if it needed one.
+    pub fn take_download(&mut self, attempt: AttemptId) -> Option<Box<Staged>> {
+        self.active.remove(&attempt)?.staged
+    }
+
+    /// Begins the uploads of an attempt that is starting. `has_results` says that it has artifacts or checkpoints.
+    pub fn watch(&mut self, attempt: AttemptId, has_results: bool, dataset_locks: Vec<File>) {
+        if attempt.is_preparation() {
+            return;
+        }
+        let retry_for = watch::Sender::new(UPLOAD_RETRY);
+        let client = self.client(attempt, retry_for.subscribe());
+        let upload = Upload {
+            data_dir: self.dir.clone(),
+            client: client.clone(),
+            budget: self.budget.clone(),
+            room: self.room.clone(),
+            cache: self.cache.clone(),
+            captured: self.captured.0.clone(),
+            has_results,
+        };
+        let (exit, exited) = oneshot::channel();
+        let task = self.tasks.spawn(async move {
+            let mut outcome = upload.run(exited).await?;
+            outcome.metrics.get_or_insert_default().upload = wall_clock().since(outcome.at);
+            Some((attempt, Event::Uploaded(outcome), None))
+        });
+        let transfer = Transfer::new(task, &client, retry_for);
+        let transfer =
+            Transfer { exit: Some(exit), has_results, _dataset_locks: dataset_locks, ..transfer };
+        self.active.insert(attempt, transfer);
+    }
+
+    /// Resumes the uploads of an attempt that was started before the worker daemon restarted.
+    pub fn adopt(&mut self, attempt: AttemptId) {
+        let plan = Plan::read(&self.dir.attempt(attempt));
+        self.watch(
+            attempt,
+            plan.map_or(true, |plan| plan.is_some_and(|it| it.has_results())),
+            Vec::new(),
+        );
+    }
+
+    /// Cancels an attempt's uploads, or gives up on them, as after a reboot. Keeps its files if its artifacts are not stored. Returns the
+    /// outcome to report: a job that succeeded then counts as lost, because a power cut may have truncated the files.
+    pub fn abandon(&mut self, attempt: AttemptId, mut outcome: Ending) -> Ending {
+        self.cancel(attempt);
+        let has_succeeded = outcome.reason == EndReason::Success;
+        if (has_succeeded || outcome.ran_for.is_some() && outcome.reason != EndReason::StartFailed)
+            && let Some(dir) = self.dir.find(attempt)
+            && Plan::read(&dir).is_ok_and(|plan| plan.is_some_and(|it| !it.artifacts.is_empty()))
+            && !dir.path().join(UPLOADED).exists()
+        {
+            // Without the marker, the files still remain within the worker's size limits.
+            let _ = create_private(&dir.path().join(KEEP));
+            if has_succeeded {
+                let problem = "the worker rebooted or lost track of the job before the artifacts were uploaded";
+                artifacts::record_problem(&mut outcome, EndReason::NodeLost, problem);
+            }
+        }
+        outcome
+    }
+
+    /// Adds to a final outcome where the attempt's files are, if its artifacts are incomplete or it was stopped at a limit.
+    fn locate_files(&self, attempt: AttemptId, outcome: &mut Ending) {
+        let (dir, reason) = (self.dir.attempt(attempt), outcome.reason);
+        let is_stopped =
+            matches!(reason, EndReason::Timeout | EndReason::VramLimit | EndReason::DiskFull);
+        if reason == EndReason::Success {
+            return;
+        }
+        let is_kept = dir.path().join(KEEP).exists() || (is_stopped && dir.files().exists());
+        let Some(path) = is_kept.then(|| Plan::read(&dir).ok()??.working_dir).flatten() else {
+            return;
+        };
+        let archived =
+            path.strip_prefix(self.dir.attempts()).map(|it| self.dir.finished().join(it));
+        outcome.append_message(&format!(
+            "{} {} in {} (copy them with `drigs cp --from worker {}:PATH DEST`)",
+            Ending::FILES_REMAIN,
+            self.worker,
+            archived.unwrap_or(path).display(),
+            attempt.task
+        ));
+    }
+
+    /// Shortens the time for which an attempt's final uploads are retried. Used when the attempt is cancelled or preempted.
+    pub fn shorten_retries(&self, attempt: AttemptId) {
+        self.active.get(&attempt).inspect(|it| _ = it.retry_for.send_replace(STOPPING_RETRY));
+    }
+
+    /// Begins the last uploads of an attempt that has exited; [`Event::Uploaded`] follows. If there is nothing to upload, returns
+    /// the outcome instead.
+    pub fn finish(
+        &mut self,
+        attempt: AttemptId,
+        mut outcome: Ending,
+        assignment: Option<&Assignment>,
+    ) -> Option<Ending> {
+        let Some((exit, transfer)) =
+            self.active.get_mut(&attempt).and_then(|it| Some((it.exit.take()?, it)))
+        else {
+            return Some(self.abandon(attempt, outcome));
+        };
+        let is_short = outcome.ran_for.is_none_or(|it| it.to_duration() < log::MIN_INTERVAL);
+        let stores_log = !(is_short && tail_suffices(&outcome, assignment))
+            && self.budget.admits_last_batch(is_short);
+        if !transfer.has_results && !stores_log {
+            self.active.remove(&attempt);
+            self.locate_files(attempt, &mut outcome);
+            return Some(outcome);
+        }
+        transfer.transferred.store(0, Relaxed);
+        if !transfer.has_results {
+            let _ = self.captured.0.send(attempt);
+        }
+        exit.send((outcome, stores_log)).expect("an upload task runs until its job exits");
+        None
+    }
+
+    /// Cancels an attempt's downloads and uploads.
+    pub fn cancel(&mut self, attempt: AttemptId) {
+        self.active.remove(&attempt).inspect(|it| it.task.abort());
+    }
+
+    /// Whether a running attempt has artifacts or checkpoints to upload when it exits.
+    pub fn has_results(&self, attempt: AttemptId) -> bool {
+        self.active.get(&attempt).is_some_and(|it| it.has_results)
+    }
+
+    /// Returns the size of the attempt's download or last upload so far.
+    pub fn transferred(&self, attempt: AttemptId) -> Bytes {
+        Bytes(self.active.get(&attempt).map_or(0, |it| it.transferred.load(Relaxed)))
+    }
+
+    /// Waits for the next event. Cancel safe.
+    pub async fn next(&mut self) -> (AttemptId, Event) {
+        loop {
+            let joined = tokio::select! {
+                Some(joined) = self.tasks.join_next_with_id() => joined,
+                Some(attempt) = self.captured.1.recv() => return (attempt, Event::Captured),
+            };
+            match joined {
+                // A task may have completed just before it was cancelled.
+                Ok((id, Some((attempt, mut event, staged))))
+                    if self.active.get(&attempt).is_some_and(|it| it.task.id() == id) =>
+                {
+                    if let Some(transfer) =
+                        self.active.remove(&attempt).filter(|_| staged.is_some())
+                    {
+                        self.active.insert(attempt, Transfer { staged, ..transfer });
+                    }
+                    if let Event::Uploaded(outcome) = &mut event {
+                        self.locate_files(attempt, outcome);
+                    }
+                    return (attempt, event);
+                }
+                Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+                Ok(_) | Err(_) => {}
+            }
+        }
+    }
+
+    fn client(&self, attempt: AttemptId, retry_for: watch::Receiver<Duration>) -> Client {
+        Client {
+            attempt,
+            dataset: None,
+            fallback: None,
+            connection: self.connection.subscribe(),
+            retry_for,
+            transferred: Arc::default(),
+            reads: self.reads.clone(),
+            keep_in: None,
+        }
+    }
+}
+
+/// Whether uploading an attempt's log can be skipped, because the last lines that are reported with its result are its whole
+/// output. Returns `false` if the task may be retried, because the controllers keep those lines only for a task's latest attempt.
+fn tail_suffices(outcome: &Ending, assignment: Option<&Assignment>) -> bool {
+    if outcome.reason == EndReason::SupervisorLost
+        || assignment.is_some_and(|it| it.slice.ranks > 1)
+    {
+        return false;
+    }
+    // The controllers keep only the last attempt's tail.
+    let has_failed = !matches!(outcome.reason, EndReason::Success | EndReason::User);
+    let may_restart = outcome.is_clusters_fault()
+        || (has_failed && assignment.is_none_or(|it| it.spec.retry.max > 0));
+    outcome.tail.as_ref().is_none_or(|tail| tail.is_whole() && !may_restart)
+}

@@ -1,0 +1,269 @@
+//! Uploads an attempt's output and checkpoints while it runs, and its artifacts after it has exited.
+
+use std::{fs, sync::Arc};
+
+use tokio::sync::{mpsc, oneshot};
+use tracing::{info, warn};
+
+use super::{
+    artifacts::{self, record_problem},
+    cache::Cache,
+    capture, checkpoint,
+    client::Client,
+    log,
+    plan::Plan,
+    store_waits::RoomWaits,
+};
+use crate::data::attempt_dir::{AttemptDir, DataDir, KEEP, create_private};
+use crate::system::env::JOB_USER;
+use drigs_client::api::blob::is_incomplete;
+use drigs_client::{
+    blob::{self, Progress, Sink, Walked},
+    spawn_blocking,
+};
+use drigs_core::model::{AttemptId, BlobKind, EndReason, Ending};
+
+/// Name of an empty marker file in the attempt's directory, which is created once all artifacts are uploaded.
+pub const UPLOADED: &str = "uploaded";
+/// Maximum number of tries to upload artifacts. An upload is repeated if files change during it, or if the cluster's file store
+/// loses part of the data before the upload is recorded.
+const MAX_TRIES: u32 = 3;
+/// The shortest pause between two tries while the store has no room. A try that took longer pauses for as long again.
+const ROOM_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
+
+pub struct Upload {
+    pub data_dir: DataDir,
+    pub client: Client,
+    pub budget: Arc<log::Budget>,
+    pub room: Arc<RoomWaits>,
+    /// Whether the attempt has artifacts or checkpoints to upload.
+    pub has_results: bool,
+    pub cache: Arc<Cache>,
+    /// Gets the attempt once its results are [captured](capture).
+    pub captured: mpsc::UnboundedSender<AttemptId>,
+}
+
+impl Upload {
+    /// Uploads an attempt's output and checkpoints while the job runs, and does the final uploads after it exits.
+    ///
+    /// The caller signals the exit through the channel `exit`, sending the job's outcome and whether to upload the rest of its
+    /// output. Returns the outcome to report, or `None` if the channel is closed without a message.
+    pub async fn run(mut self, exit: oneshot::Receiver<(Ending, bool)>) -> Option<Ending> {
+        let dir = self.data_dir.attempt(self.client.attempt);
+        let (plan, started, prepared) = match self.has_results {
+            true => {
+                let dir = dir.clone();
+                let read = move || {
+                    let launch = fs::metadata(dir.path().join("launch.json"));
+                    (
+                        Plan::read(&dir).ok().flatten(),
+                        launch.and_then(|it| it.modified()).ok(),
+                        dir.prepared().ok().map(|mut it| {
+                            (it.launch.env.remove(JOB_USER), !it.launch.held.gpus.is_empty())
+                        }),
+                    )
+                };
+                spawn_blocking(read).await.unwrap_or_default()
+            }
+            false => (Some(Plan::default()), None, None),
+        };
+        let mut log = log::Uploader::new(self.client.clone(), dir.clone(), self.budget.clone());
+        let (owner, has_gpus) = prepared.unwrap_or_default();
+        self.client.keep_in = owner.map(|it| (self.cache.clone(), it));
+        let mut checkpoints = checkpoint::Uploader::new(
+            self.client.clone(),
+            plan.clone(),
+            self.data_dir.clone(),
+            started,
+        )
+        .await;
+        let sync = async {
+            if let Some(checkpoints) = &mut checkpoints {
+                Box::pin(checkpoints.run()).await;
+            }
+        };
+        let (mut outcome, stores_log) = tokio::select! {
+            exit = exit => exit.ok()?,
+            _ = futures::future::join(log.run(), sync) => return None,
+        };
+        let last_batch = async {
+            if stores_log {
+                log.finish().await;
+            }
+        };
+        let has_sync = checkpoints.is_some();
+        let results = Box::pin(async {
+            let mut is_uploaded = true;
+            let mut uncaptured = plan.as_ref().filter(|_| has_gpus);
+            if let Some(plan) = uncaptured
+                && self.capture(&dir, plan, has_sync).await
+            {
+                uncaptured = None;
+            }
+            // The checkpoint goes first, because the machine may be about to terminate.
+            if let Some(checkpoints) = &mut checkpoints
+                && let Err(error) = checkpoints.finish(&outcome).await
+            {
+                is_uploaded = false;
+                mark(&dir, KEEP).await;
+                outcome.append_message(&format!("cannot upload the last checkpoint: {error}"));
+            }
+            if let Some(plan) = uncaptured.filter(|_| has_sync) {
+                self.capture(&dir, plan, false).await;
+            }
+            let notes = self.store_results(&dir, plan, checkpoints.as_mut(), &mut outcome).await;
+            if let Some(checkpoints) = checkpoints {
+                checkpoints.release(is_uploaded).await;
+            }
+            notes
+        });
+        let ((), notes) = futures::future::join(last_batch, results).await;
+        if has_sync || !notes.is_empty() {
+            append_notes(&dir, notes).await;
+            if stores_log {
+                log.finish().await;
+            }
+        }
+        Some(outcome)
+    }
+
+    /// Announces that other jobs can no longer affect the results, if that can be arranged. Returns whether it did. A pending
+    /// snapshot reads the checkpoints and the artifacts in place.
+    async fn capture(&self, dir: &AttemptDir, plan: &Plan, is_snapshot_pending: bool) -> bool {
+        let (is_own, copy) = (capture::has_own_artifacts(dir, plan), (dir.clone(), plan.clone()));
+        let is_possible = spawn_blocking(move || {
+            let (dir, plan) = &copy;
+            (!is_snapshot_pending || is_own && capture::has_own_checkpoints(dir, plan))
+                && capture::leaves_room(dir, plan)
+        });
+        is_possible.await.unwrap_or(false)
+            && (is_own || capture::copy(dir, plan).await.is_ok())
+            && self.captured.send(self.client.attempt).is_ok()
+    }
+
+    /// Uploads the artifacts, and records any problem in `outcome`. Returns notes for the job's output.
+    async fn store_results(
+        &self,
+        dir: &AttemptDir,
+        plan: Option<Plan>,
+        checkpoints: Option<&mut checkpoint::Uploader>,
+        outcome: &mut Ending,
+    ) -> Vec<String> {
+        let Some(plan) = plan else {
+            mark(dir, KEEP).await;
+            let problem = "the worker cannot read its record of which paths to upload";
+            record_problem(outcome, EndReason::Exit, problem);
+            return Vec::new();
+        };
+
+        if plan.artifacts.is_empty() || dir.path().join(UPLOADED).exists() {
+            return Vec::new();
+        }
+        let mut first_try = None;
+        if let Some(checkpoints) = checkpoints.filter(|_| outcome.reason == EndReason::Success) {
+            match self.store_artifacts(&plan).await {
+                // The snapshot's copy of the artifacts also counts towards the limits. If it stays, the next try reports the refusal.
+                Err(blob::Error::Store(error))
+                    if error.kind == drigs_client::api::ErrorKind::Conflict =>
+                {
+                    _ = checkpoints.drop_artifacts().await
+                }
+                result => first_try = Some(result),
+            }
+        }
+        let result = match first_try {
+            Some(result) => result,
+            None if outcome.reason == EndReason::Success && self.room.is_enabled() => {
+                self.store_when_room(dir, &plan).await
+            }
+            None => self.store_artifacts(&plan).await,
+        };
+        // Usually only the first node of a gang writes results, and a job that did not succeed may not have got that far.
+        let expects_all = plan.node == 0 && outcome.reason == EndReason::Success;
+        let (problem, notes) = match result {
+            Ok(walked) => (artifacts::describe_omissions(&walked, expects_all), walked.skipped),
+            Err(error) => (Some(format!("cannot upload the artifacts: {error}")), Vec::new()),
+        };
+        match problem {
+            Some(problem) => {
+                warn!(attempt = %self.client.attempt, problem, "a job's artifacts are incomplete");
+                record_problem(outcome, EndReason::Exit, &problem);
+                mark(dir, KEEP).await;
+            }
+            None => mark(dir, UPLOADED).await,
+        }
+        if outcome.reason == EndReason::Success
+            && let Some(summary) = artifacts::summarize(&notes)
+        {
+            outcome.append_message(&summary);
+        }
+        notes
+    }
+
+    /// Waits for room as long as for a store that fails. The wait has a limit, because the attempt may still have its resources.
+    async fn store_when_room(&self, dir: &AttemptDir, plan: &Plan) -> blob::Result<Walked> {
+        let (began, mut wait) = (tokio::time::Instant::now(), None);
+        loop {
+            let before = began.elapsed();
+            let result = self.store_artifacts(plan).await;
+            let has_time = began.elapsed() < *self.client.retry_for.borrow();
+            match result {
+                Err(blob::Error::Store(error))
+                    if drigs_client::api::blob::lacks_room(&error) && has_time =>
+                {
+                    if wait.is_none() {
+                        let reason = format!(
+                            "task {} had to wait for room for its results: {error}",
+                            self.client.attempt.task
+                        );
+                        wait = Some(self.room.begin(self.client.attempt, &reason));
+                        append_notes(dir, vec![format!("waiting for room: {error}")]).await;
+                    }
+                }
+                result => return result,
+            }
+            tokio::time::sleep(ROOM_INTERVAL.max(began.elapsed() - before)).await;
+        }
+    }
+
+    async fn store_artifacts(&self, plan: &Plan) -> blob::Result<Walked> {
+        for _ in 1..MAX_TRIES {
+            match self.try_store_artifacts(plan.clone()).await {
+                Err(blob::Error::Store(error)) if is_incomplete(&error) => {}
+                Err(blob::Error::Changed(_)) => {}
+                result => return result,
+            }
+        }
+        self.try_store_artifacts(plan.clone()).await
+    }
+
+    async fn try_store_artifacts(&self, plan: Plan) -> blob::Result<Walked> {
+        let attempt = self.client.attempt;
+        let dir = self.data_dir.attempt(attempt);
+        let fill = move |sink: &mut dyn Sink| capture::read(&dir, plan, sink);
+        info!(%attempt, "uploading artifacts");
+        let (summary, walked) =
+            blob::upload(&self.client.store(), &Progress::default(), fill).await?;
+        self.client.commit(BlobKind::Artifacts, summary.root, true).await?;
+        info!(%attempt, bytes = summary.size, "artifacts uploaded");
+        Ok(walked)
+    }
+}
+
+async fn append_notes(dir: &AttemptDir, notes: Vec<String>) {
+    let attempt_dir = dir.clone();
+    let append = move || {
+        notes.iter().try_for_each(|note| attempt_dir.append_notice(&format!("artifacts: {note}")))
+    };
+    if let Ok(Err(error)) = spawn_blocking(append).await {
+        warn!(path = %dir.path().display(), %error, "cannot append a notice to the job's output");
+    }
+}
+
+/// Creates the empty marker file `name` in the attempt's directory. Being empty, it can usually be created even on a full disk.
+async fn mark(dir: &AttemptDir, name: &str) {
+    let path = dir.path().join(name);
+    if let Ok(Err(error)) = spawn_blocking(move || create_private(&path)).await {
+        warn!(path = %dir.path().display(), %error, "cannot write the marker file that records the state of a job's artifact upload; check the worker's disk");
+    }
+}

@@ -1,0 +1,118 @@
+//! Removes the directories of finished attempts, according to a retention policy or at a user's request.
+
+use std::{fs, io, path::Path, time::Duration};
+
+use tracing::warn;
+
+use super::record::TMP_LINK;
+use super::{AttemptDir, DataDir};
+use crate::system::{space::Amount, tree};
+use drigs_core::model::{AttemptId, IndexSet, Sort as _};
+
+/// Limits on the number, size and age of the finished attempts whose output a worker keeps. The newest are kept.
+#[derive(Clone, Copy, Debug)]
+pub struct Retention {
+    pub count: usize,
+    /// Maximum total disk usage of finished attempts, counting allocated blocks.
+    pub bytes: u64,
+    pub age: Duration,
+}
+
+impl Default for Retention {
+    fn default() -> Self {
+        Retention { count: 10_000, bytes: 10 << 30, age: Duration::from_secs(7 * 86_400) }
+    }
+}
+
+/// The directory of a finished attempt.
+#[derive(Debug)]
+pub struct Archived {
+    pub dir: AttemptDir,
+    pub age: Duration,
+    pub size: Amount,
+}
+
+/// Name of an empty file that marks an attempt whose results could not be uploaded.
+pub const KEEP: &str = "keep";
+
+/// Deletes the directories of finished attempts that exceed the `retention` limits. Only the age limits an attempt whose results are
+/// not stored, or that DRIGS stopped. Returns the number deleted.
+pub fn prune(dir: &DataDir, retention: &Retention) -> io::Result<usize> {
+    let mut archived = Archived::list(dir)?;
+    archived.order_by_key(|archived| archived.age);
+    let (mut kept, mut bytes, mut removed) = (0, 0, 0);
+    for archived in archived {
+        remove_tmp(archived.dir.path());
+        if archived.age > retention.age {
+            removed += usize::from(archived.remove());
+        } else if archived.is_only_copy() {
+            continue;
+        } else if kept >= retention.count || bytes + archived.size.bytes > retention.bytes {
+            removed += usize::from(archived.remove());
+        } else {
+            (kept, bytes) = (kept + 1, bytes + archived.size.bytes);
+        }
+    }
+    Ok(removed)
+}
+
+/// Deletes the directories of all finished attempts of the jobs with these ids. Blocks.
+pub(crate) fn delete_jobs(dir: &DataDir, jobs: &IndexSet) -> io::Result<()> {
+    for entry in fs::read_dir(dir.finished())? {
+        let entry = entry?;
+        let attempt = entry.file_name().to_str().and_then(|name| name.parse::<AttemptId>().ok());
+        let job = attempt.and_then(|attempt| u32::try_from(attempt.task.job.0).ok());
+        if job.is_some_and(|job| jobs.contains(job)) {
+            try_remove(&entry.path());
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the `TMPDIR` of the ended attempt that has the directory `attempt`. Blocks. After a failure, [`prune`] tries again.
+pub(crate) fn remove_tmp(attempt: &Path) {
+    let link = attempt.join(TMP_LINK);
+    let Ok(path) = link.read_link() else { return };
+    if let Err(error) = tree::remove(&path).and_then(|()| tree::remove(&link)) {
+        warn!(path = %path.display(), %error, "cannot delete the TMPDIR of a finished attempt");
+    }
+}
+
+impl Archived {
+    /// Reads `finished/`. Skips the directories that another thread deletes meanwhile.
+    pub fn list(dir: &DataDir) -> io::Result<Vec<Self>> {
+        let all = fs::read_dir(dir.finished())?.map(|entry| {
+            let path = entry?.path();
+            // The directory last changes when the attempt ends, or just after that.
+            let age = fs::metadata(&path)?.modified()?.elapsed().unwrap_or_default();
+            // A directory that cannot be measured must not keep the others from being deleted.
+            let size = tree::usage(&path).unwrap_or_default();
+            Ok(Archived { dir: AttemptDir::at(path), age, size })
+        });
+        all.filter(|it| !it.as_ref().is_err_and(is_gone)).collect()
+    }
+
+    /// Whether the attempt has results that are not stored, or has files and did not get to finish.
+    pub fn is_only_copy(&self) -> bool {
+        let was_interrupted = || self.dir.exit().is_none_or(|it| it.was_interrupted());
+        self.dir.path().join(KEEP).exists()
+            || (self.dir.own_dirs().next().is_some() && was_interrupted())
+    }
+
+    pub fn remove(&self) -> bool {
+        try_remove(self.dir.path())
+    }
+}
+
+fn is_gone(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::NotFound
+}
+
+/// Deletes an attempt's directory. Only logs an error, so that one directory does not protect the others. Returns whether it succeeded.
+fn try_remove(path: &Path) -> bool {
+    let log = |error: &io::Error| {
+        warn!(path = %path.display(), %error, "cannot delete the directory of a finished attempt");
+    };
+    remove_tmp(path);
+    tree::remove(path).inspect_err(log).is_ok()
+}

@@ -1,0 +1,15 @@
+//! The files and sockets in the data directory, which the agent and the shims share.
+
+pub mod attempt_dir;
+pub(crate) mod cache;
+pub(crate) mod checkpoint_dir;
+pub mod contact;
+pub(crate) mod control;
+pub(crate) mod datasets;
+pub mod output;
+pub(crate) mod results;
+pub(crate) mod results_format;
+pub mod room;
+pub(crate) mod secrets;
+pub mod settings;
+pub mod symptom;

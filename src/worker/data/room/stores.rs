@@ -1,0 +1,135 @@
+//! Lists and deletes the data that a worker keeps between jobs. Everything here blocks.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use tracing::warn;
+
+use super::order::{Cost, Item, Stores};
+use crate::data::attempt_dir::{Archived, DataDir, create_private, remove_tree};
+use crate::data::cache::{self, Kind};
+use crate::data::settings::setup::Entry;
+use crate::system::env::JOB_USER;
+use crate::system::space::{Amount, Resource, Space};
+use crate::system::tree;
+use drigs_core::model::AttemptId;
+
+/// The directory of the [chunk cache](crate::agent::staging::Cache).
+pub const CHUNKS: &str = "cache";
+/// The directory with an empty file for each attempt whose only copy was deleted, until the leader has been told.
+const DELETED: &str = "deleted";
+const BLOCK_SIZE: u64 = 4096;
+
+#[derive(Debug)]
+pub enum Key {
+    Path(PathBuf),
+    Cache(Entry),
+    Attempt(Archived),
+}
+
+impl Stores for DataDir {
+    type Key = Key;
+
+    fn list(&self, resource: Resource, up_to: Cost) -> Vec<Item<Key>> {
+        let mut items = chunks(self, resource);
+        let entries = [Kind::Users, Kind::Datasets, Kind::Images].map(|it| cache::list(self, it));
+        items.extend(entries.into_iter().flatten().filter_map(|it| cache(it, resource, up_to)));
+        if up_to >= Cost::JobFiles {
+            let archived = Archived::list(self).inspect_err(
+                |error| warn!(%error, "cannot list the directories of finished attempts"),
+            );
+            archived.into_iter().flatten().for_each(|it| add_attempt(&mut items, it, resource));
+        }
+        items
+    }
+
+    fn delete(&self, item: &Item<Key>) -> bool {
+        match &item.key {
+            Key::Path(path) => remove_tree(path).is_ok(),
+            Key::Cache(entry) => entry.evict(),
+            Key::Attempt(archived) if item.cost == Cost::OnlyCopy => {
+                let path = archived.dir.path();
+                warn!(path = %path.display(), "files that are stored nowhere else fill the disk; deleting some");
+                let record = self.root().join(DELETED).join(path.file_name().unwrap_or_default());
+                let write =
+                    || fs::create_dir_all(self.root().join(DELETED)).and(create_private(&record));
+                // The record comes first, in case of a crash. A full disk may accept it only afterwards.
+                let (recorded, is_gone) = (write(), archived.remove());
+                if let Err(error) = recorded.or_else(|_| write()) {
+                    warn!(%error, "cannot record a deletion, so its owner is not told");
+                }
+                is_gone
+            }
+            Key::Attempt(archived) => archived.remove(),
+        }
+    }
+
+    fn space(&self) -> Space {
+        Space::of(self.root()).unwrap_or_default()
+    }
+}
+
+pub fn chunks(dir: &DataDir, resource: Resource) -> Vec<Item<Key>> {
+    let describe = |file: fs::DirEntry| {
+        let metadata = file.metadata().ok()?;
+        let size = Amount { bytes: metadata.len().next_multiple_of(BLOCK_SIZE), inodes: 1 };
+        let age = metadata.modified().ok()?.elapsed().unwrap_or_default();
+        Some(item(Key::Path(file.path()), Cost::Copy, resource.of(size), age))
+    };
+    list(&dir.root().join(CHUNKS))
+        .flat_map(|owner| list(&owner.path()))
+        .filter_map(describe)
+        .collect()
+}
+
+/// Describes a cache entry, unless a job uses it or it costs more than `up_to`.
+pub fn cache(entry: Entry, resource: Resource, up_to: Cost) -> Option<Item<Key>> {
+    let age = entry.idle_for()?;
+    let cost = match entry.is_obsolete() {
+        true => Cost::Copy,
+        false if age < cache::WANTED_FOR => Cost::WantedCache,
+        false => Cost::IdleCache,
+    };
+    let size = (cost <= up_to).then(|| match resource {
+        Resource::Bytes => entry.size(),
+        Resource::Inodes => tree::usage(entry.path()).map_or(0, |it| it.inodes),
+    })?;
+    Some(item(Key::Cache(entry), cost, size, age))
+}
+
+/// Returns the attempts whose only copy was deleted, until [`forget_deletion`].
+pub fn recent_deletions(dir: &DataDir) -> impl Iterator<Item = AttemptId> + use<> {
+    list(&dir.root().join(DELETED)).filter_map(|it| it.file_name().to_str()?.parse().ok())
+}
+
+pub fn forget_deletion(dir: &DataDir, attempt: AttemptId) {
+    // A record that remains is only reported again.
+    let _ = fs::remove_file(dir.root().join(DELETED).join(attempt.to_string()));
+}
+
+fn add_attempt(items: &mut Vec<Item<Key>>, archived: Archived, resource: Resource) {
+    let (size, age) = (resource.of(archived.size), archived.age);
+    if archived.is_only_copy() {
+        let owner = archived.dir.prepared().ok().and_then(|mut it| it.launch.env.remove(JOB_USER));
+        return items
+            .push(Item { owner, ..item(Key::Attempt(archived), Cost::OnlyCopy, size, age) });
+    }
+    let mut rest = size;
+    for path in archived.dir.own_dirs() {
+        let size = tree::usage(&path).map_or(0, |it| resource.of(it));
+        rest = rest.saturating_sub(size);
+        items.push(item(Key::Path(path), Cost::JobFiles, size, age));
+    }
+    items.push(item(Key::Attempt(archived), Cost::JobOutput, rest, age));
+}
+
+fn item(key: Key, cost: Cost, size: u64, age: Duration) -> Item<Key> {
+    Item { key, cost, size, age, owner: None }
+}
+
+fn list(dir: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
+    fs::read_dir(dir).into_iter().flatten().flatten()
+}

@@ -1,0 +1,71 @@
+//! What the agent tells the shim about an attempt's setup and directories.
+
+use std::{collections::BTreeMap, path::PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use crate::system::account::Account;
+use drigs_core::model::{CudaVersion, Dataset, Environment, GitState, Gpu, Millis};
+
+/// The subdirectory of an attempt's directory that holds its environment. It is deleted when the attempt is archived.
+pub const ENV_DIR: &str = "env";
+/// The directory beside [`ENV_DIR`] with the job's changes to it; see [`overlay`](crate::shim::setup::overlay).
+pub const CHANGES_DIR: &str = "env-changes";
+/// An empty file in an attempt's directory, which the shim creates when the setup has ended.
+pub const SETUP_DONE: &str = "setup-done";
+/// Time after which a job that is still in its setup is stopped, because no time limit applies there.
+pub const MAX_SETUP_TIME: Millis = Millis::from_hours(6);
+
+/// The places outside its working directory to which a job can write.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobDirs {
+    /// The job's account, also if it runs in a container.
+    pub account: Option<Account>,
+    pub results_file: PathBuf,
+    /// The cache of the job's user.
+    pub cache: Option<Entry>,
+    /// The host paths that the user wants mounted in the container.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<String>,
+}
+
+/// The work to do before a job's command starts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Setup {
+    pub datasets: Vec<LocalDataset>,
+    pub dir: PathBuf,
+    pub environment: Option<Environment>,
+    /// The paths of the package managers that the worker has, by name.
+    pub programs: BTreeMap<String, PathBuf>,
+    pub command: Option<String>,
+    /// Set if the working directory gets a Git repository.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub git: Option<GitState>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cuda: Option<CudaTarget>,
+}
+
+/// What the CUDA packages of an environment must be able to use.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CudaTarget {
+    pub gpus: Vec<Gpu>,
+    pub driver: Option<CudaVersion>,
+    pub min_cuda: Option<CudaVersion>,
+}
+
+/// A dataset of an attempt on this worker.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalDataset {
+    pub(crate) dataset: Dataset,
+    pub(crate) path: PathBuf,
+    /// `None` for a directory that the worker already has.
+    pub entry: Option<Entry>,
+    /// Whether the account of the dataset's owner was looked up, and so its command may run.
+    pub(crate) may_fill: bool,
+    pub(crate) owner: Option<Account>,
+}
+
+/// A directory that is kept between jobs; see [`cache`](crate::data::cache).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Entry(pub(crate) PathBuf);

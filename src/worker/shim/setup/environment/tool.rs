@@ -1,0 +1,187 @@
+//! Runs one program of a build. Its progress appears at once, and its other output at its end, so that a failure's cause comes first.
+
+use std::{
+    ffi::OsStr,
+    fs::File,
+    io::{self, Read as _, Seek as _, Write as _},
+    os::fd::AsFd as _,
+    path::Path,
+    process::{Command, ExitStatus, Stdio},
+    time::Duration,
+};
+
+use rustix::{
+    fs::{MemfdFlags, memfd_create},
+    process::Signal,
+};
+
+use crate::shim::setup::command::{SetupError, cannot, notice};
+use crate::system::usage::measure;
+use crate::system::{
+    process::{Process, Stat, descendants},
+    sys,
+};
+use drigs_core::model::{Millis, submit_context::Variables};
+
+const IDLE_VARIABLE: &str = "BUILD_IDLE_TIMEOUT";
+const IDLE_TIMEOUT: Millis = Millis::from_secs(600);
+/// Time without activity after which the job's output says so.
+const IDLE_NOTICE: Millis = Millis::from_secs(30);
+/// The CPU time that counts as activity. A loop that only sleeps uses less.
+const MIN_CPU_TIME: Millis = Millis(100);
+/// More output than this is shown without waiting for the end.
+const MAX_HELD: usize = 1 << 20;
+const PROGRESS: [&str; 6] =
+    ["Resolved ", "Downloading ", "Downloaded ", "Building ", "Built ", "- Installing "];
+
+/// A call of a program.
+pub struct Tool {
+    pub command: Command,
+    pub name: String,
+    /// Time without output or CPU use after which the program is killed.
+    pub idle_timeout: Millis,
+    /// uv exits with 1 if the project cannot be installed, and with 2 after an error of the network or the machine.
+    pub is_uv: bool,
+}
+
+/// The output that is not shown yet.
+#[derive(Default)]
+struct Output {
+    held: Vec<u8>,
+    line: Vec<u8>,
+    has_error: bool,
+}
+
+pub fn idle_timeout(env: &Variables) -> Result<Millis, SetupError> {
+    let parsed = env
+        .get(IDLE_VARIABLE)
+        .map_or(Ok(IDLE_TIMEOUT), |it| drigs_client::spec::nonzero_seconds(it));
+    parsed.map_err(|cause| SetupError::of_project(format!("{IDLE_VARIABLE}: {cause}")))
+}
+
+impl Tool {
+    pub fn arg(self, arg: impl AsRef<OsStr>) -> Tool {
+        self.args([arg])
+    }
+
+    pub fn args(mut self, args: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Tool {
+        self.command.args(args);
+        self
+    }
+
+    /// Runs the program. After a failure, the error has its output.
+    pub fn run(self) -> Result<(), SetupError> {
+        self.finish(None).map(|output| show(output.as_bytes()))
+    }
+
+    /// Like [`Self::run`], but shows nothing after a success.
+    pub fn check(self) -> Result<(), SetupError> {
+        self.finish(None).map(drop)
+    }
+
+    /// Like [`Self::run`], but returns the standard output.
+    pub fn read(self) -> Result<String, SetupError> {
+        let failed = |error: io::Error| format!("cannot read a program's output: {error}");
+        let mut file = File::from(
+            memfd_create("stdout", MemfdFlags::CLOEXEC).map_err(|it| failed(it.into()))?,
+        );
+        show(self.finish(Some(file.try_clone().map_err(failed)?))?.as_bytes());
+        Ok(file.rewind().and_then(|()| io::read_to_string(file)).map_err(failed)?)
+    }
+
+    fn finish(mut self, stdout: Option<File>) -> Result<String, SetupError> {
+        let mut output = Output::default();
+        let status = self.supervise(stdout, &mut output);
+        let status =
+            status.map_err(|error| cannot("run", Path::new(self.command.get_program()), &error))?;
+        let output = String::from_utf8_lossy(&[output.held, output.line].concat()).into_owned();
+        let Tool { name, idle_timeout, is_uv, .. } = self;
+        match status.map(|it| (it, it.code())) {
+            Some((_, Some(0))) => Ok(output),
+            Some((_, Some(code))) => Err(SetupError {
+                message: format!("{name} failed"),
+                is_final: is_uv && code == 1,
+                cuda_code: None,
+                output,
+            }),
+            Some((status, None)) => {
+                Err(format!("{name} was killed ({status}); if it ran out of memory, raise --mem")
+                    .into())
+            }
+            None => Err(SetupError::of_project(format!(
+                "{name} hangs: it had no output and used no CPU for {idle_timeout}, as when setup.py waits for something; fix that, or allow more with -e {IDLE_VARIABLE}=1h"
+            ))),
+        }
+    }
+
+    /// Returns `None` if the program was killed for being idle.
+    fn supervise(
+        &mut self,
+        stdout: Option<File>,
+        output: &mut Output,
+    ) -> io::Result<Option<ExitStatus>> {
+        let (mut reader, writer) = io::pipe()?;
+        let stdout = stdout.map_or(Stdio::from(writer.try_clone()?), Stdio::from);
+        let mut child = self.command.stdin(Stdio::null()).stdout(stdout).stderr(writer).spawn()?;
+        // Closes this process's ends of the pipe.
+        self.command.stdout(Stdio::null()).stderr(Stdio::null());
+        let this = Process::current()?;
+        // Counting the waits leaves out the time for which the job is paused.
+        let (mut idle, mut cpu_time, mut buffer) = (Millis(0), Millis(0), [0; 8192]);
+        while idle < self.idle_timeout {
+            if sys::wait_readable(reader.as_fd(), Duration::from_secs(1))? {
+                match reader.read(&mut buffer)? {
+                    0 => return child.wait().map(Some),
+                    length => output.add(&buffer[..length]),
+                }
+                idle = Millis(0);
+            } else if let Some(status) = child.try_wait()? {
+                // A daemon that the build started, such as a compiler's cache, keeps the pipe open.
+                return Ok(Some(status));
+            } else {
+                match measure(&Stat::read_all(), this, false) {
+                    Some(used) if used.cpu_time >= cpu_time + MIN_CPU_TIME => {
+                        (idle, cpu_time) = (Millis(0), used.cpu_time)
+                    }
+                    Some(_) | None => idle += Millis::from_secs(1),
+                }
+                if idle == IDLE_NOTICE {
+                    notice(&format!(
+                        "{} has been idle for {idle}, and is stopped after {}",
+                        self.name, self.idle_timeout
+                    ));
+                }
+            }
+        }
+        let root = Vec::from_iter(Process::with_pid(child.id() as i32));
+        descendants(&Stat::read_all(), &root, Process::is_there)
+            .iter()
+            .for_each(|it| _ = it.signal(Signal::KILL));
+        child.kill().and_then(|()| child.wait()).map(|_| None)
+    }
+}
+
+impl Output {
+    fn add(&mut self, bytes: &[u8]) {
+        for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
+            self.line.extend(piece);
+            if piece.ends_with(b"\n") || self.line.len() > MAX_HELD {
+                let line = std::mem::take(&mut self.line);
+                let starts = |word: &&str| line.trim_ascii_start().starts_with(word.as_bytes());
+                self.has_error |= ["error", "×"].iter().any(starts);
+                if !self.has_error && PROGRESS.iter().any(starts) {
+                    show(&line)
+                } else {
+                    self.held.extend(line)
+                }
+            }
+        }
+        if self.held.len() > MAX_HELD {
+            show(&std::mem::take(&mut self.held));
+        }
+    }
+}
+
+fn show(bytes: &[u8]) {
+    let _ = io::stderr().write_all(bytes);
+}

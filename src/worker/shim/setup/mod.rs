@@ -1,0 +1,129 @@
+//! Provides what a job needs besides its files: an environment, datasets, an image, a cache and a results file.
+//!
+//! A job's *setup* runs in its main process, between `fork` and `exec`. It is thus supervised like the job: it has the job's cgroups
+//! and output, and stops or pauses with it. The shim learns that the setup has ended when `exec` closes the process's error pipe.
+
+mod command;
+pub mod datasets;
+mod environment;
+pub mod images;
+pub mod overlay;
+pub mod shell;
+pub mod volumes;
+
+use std::{
+    fs::{self, File},
+    io,
+};
+
+pub use self::command::SetupError;
+use self::{
+    command::{cannot, notice, run},
+    overlay::Mounter,
+};
+use crate::data::attempt_dir::{AttemptDir, Launch, allow_traversal, create_owned_dir};
+use crate::data::settings::setup::{JobDirs, SETUP_DONE, Setup};
+use crate::data::{cache, results};
+use drigs_core::model::submit_context::Variables;
+
+/// The file in [`ENV_DIR`] with the outcome of the build, for the attempt's other processes.
+const OUTCOME: &str = "outcome.json";
+/// The file beside [`ENV_DIR`] that the building process locks. A lock inside would not hold across the [`overlay`].
+const LOCK: &str = "setup.lock";
+
+/// Creates the directories of a starting attempt. Returns the locks that keep its caches from being evicted.
+pub fn open(dir: &AttemptDir, launch: &Launch) -> io::Result<Vec<File>> {
+    let Some(JobDirs { account, results_file, cache, .. }) = launch.dirs.as_deref() else {
+        return Ok(Vec::new());
+    };
+    let account = account.as_ref();
+    if account.is_some() {
+        // The job must traverse the attempt's directory, `attempts/` and the data directory.
+        dir.path().ancestors().take(3).try_for_each(allow_traversal)?;
+    }
+    results::create_dir(dir, results_file, account)?;
+    let mut locks = Vec::new();
+    if let Some(cache) = cache {
+        locks.push(cache.hold()?);
+        create_owned_dir(cache.path(), account)?;
+    }
+    if let Some(setup) = &launch.setup {
+        create_owned_dir(&setup.dir, account)?;
+        std::os::unix::fs::fchown(
+            cache::open(&setup.dir.with_file_name(LOCK))?,
+            account.map(|it| it.uid),
+            None,
+        )?;
+        if setup.environment.is_some() {
+            overlay::prepare(&setup.dir, account)?;
+        }
+        for local in &setup.datasets {
+            let Some(entry) = &local.entry else { continue };
+            locks.push(entry.hold()?);
+            entry.set_owner(local.dataset.id.owner.as_str())?;
+        }
+    }
+    Ok(locks)
+}
+
+/// Removes what the setup has added to the working directory of an attempt that has ended.
+pub fn close(launch: &Launch) {
+    if launch.setup.as_ref().is_some_and(|it| it.git.is_some()) && launch.runs_in_its_files() {
+        environment::repository::remove(launch.working_dir.as_ref());
+    }
+}
+
+impl Setup {
+    /// Whether a process that starts now may have to wait for the setup.
+    pub fn is_pending(&self) -> bool {
+        !self.dir.with_file_name(SETUP_DONE).exists()
+    }
+
+    /// Builds the environment and runs the setup command, unless another process of the attempt has done so. Adds the environment's
+    /// variables to `launch`. Call it as the job's user, in the working directory.
+    pub fn build(&self, launch: &mut Launch, mounter: Option<Mounter>) -> Result<(), SetupError> {
+        if self.environment.is_none() && self.command.is_none() {
+            return Ok(());
+        }
+        let unwritable = |error| cannot("write to", &self.dir, &error);
+        let _lock = cache::lock(&self.dir.with_file_name(LOCK), || ()).map_err(unwritable)?;
+        let path = self.dir.join(OUTCOME);
+        let earlier = fs::read(&path).ok().and_then(|it| serde_json::from_slice(&it).ok());
+        let outcome: Result<Variables, SetupError> = match earlier {
+            Some(outcome) => outcome,
+            None => {
+                let outcome = self.run(launch, mounter);
+                let json = serde_json::to_vec(&outcome).expect("the keys are strings");
+                let saved = fs::write(&path, json).map_err(unwritable);
+                outcome.and_then(|variables| Ok(saved.map(|()| variables)?))
+            }
+        };
+        launch.env.extend(outcome?);
+        Ok(())
+    }
+
+    fn run(&self, launch: &Launch, mounter: Option<Mounter>) -> Result<Variables, SetupError> {
+        let mut added = Variables::new();
+        if let Some(wanted) = &self.environment {
+            added = environment::build(self, wanted, launch)?;
+            let unwritable = |error| cannot("write to", &self.dir, &error);
+            let variable = |name| launch.env.get(name).map(String::as_str);
+            let shell = shell::install(&self.dir, variable("SHELL")).map_err(unwritable)?;
+            added.extend(shell.map(|it| (String::from("SHELL"), it)));
+            // What the job installs later must not be linked either.
+            let link_mode = variable("UV_LINK_MODE").unwrap_or("copy");
+            added.insert("UV_LINK_MODE".into(), link_mode.into());
+            overlay::isolate(&self.dir, mounter, link_mode == "hardlink").map_err(unwritable)?;
+        }
+        if let Some(script) = &self.command {
+            notice("running the setup command");
+            let mut command = command::shell(script);
+            run(command.envs(&launch.env).envs(&added), "the setup command")?;
+        }
+        // The setup command may have replaced packages.
+        if let Some((wanted, target)) = self.environment.as_ref().zip(self.cuda.as_ref()) {
+            environment::cuda::check(wanted, &added, target)?;
+        }
+        Ok(added)
+    }
+}

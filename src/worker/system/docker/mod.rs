@@ -1,0 +1,9 @@
+//! Controls existing containers through the Docker client.
+
+pub(crate) mod container;
+mod exec;
+mod failure;
+
+pub use self::container::{Contained, REFUSED};
+pub(crate) use self::exec::{ExecProcesses, stdio_flags};
+pub use self::failure::{Cause, Complaint, RunFailure, complaint};

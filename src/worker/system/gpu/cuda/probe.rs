@@ -1,0 +1,200 @@
+//! Tests in a new process whether CUDA starts, and interprets the answer.
+
+use std::{
+    env,
+    io::{self, Write as _},
+    path::PathBuf,
+    process::Stdio,
+    time::Duration,
+};
+
+use nvml_wrapper::{Nvml, error::NvmlError};
+use serde::{Deserialize, Serialize};
+use tokio::{process::Command, time::timeout};
+
+use super::library::{Cuda, Error};
+use crate::system::account::{Account, switch_user};
+use crate::system::env::MPS;
+use crate::system::gpu::device_groups;
+use crate::system::gpu::snapshot::{ComputeMode, Modes};
+use crate::system::sys;
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Probe {
+    /// The path of a mock driver.
+    pub library: Option<PathBuf>,
+    /// The account to switch to.
+    pub account: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Depth {
+    /// Only asks NVML whether the driver's library and kernel module match, which is safe beside a running job.
+    Versions,
+    /// Initializes CUDA, without a context on any GPU.
+    Driver,
+    /// Creates a context on the GPU with this entry of `CUDA_VISIBLE_DEVICES`.
+    Context(String),
+}
+
+pub type Answer = Result<(), Error>;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Usable,
+    /// The answer proves nothing, so the GPU stays in service.
+    Unknown(String),
+    Unusable {
+        cause: String,
+        remedy: &'static str,
+    },
+}
+
+const ARGUMENT: &str = "__cuda-probe";
+/// Initializing eight GPUs at once can take more than ten seconds.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const NVML_INIT: &str = "nvmlInit";
+const NVML_VERSION_MISMATCH: u32 = 18;
+const RESET: &str = "run `drigs worker maintain` and `nvidia-smi -r`, or reboot";
+const START_FABRIC: &str =
+    "run `sudo systemctl start nvidia-fabricmanager`, whose version must equal the driver's";
+
+impl Probe {
+    pub async fn run(&self, depth: &Depth) -> Answer {
+        let other = |text: String| Error::Other(text);
+        let request = serde_json::to_string(&(self, depth)).map_err(|it| other(it.to_string()))?;
+        let mut command = Command::new("/proc/self/exe");
+        command
+            .arg0("drigs-cuda")
+            .args([ARGUMENT, &request])
+            .stdin(Stdio::null())
+            .kill_on_drop(true);
+        command.env_clear().envs(env::vars_os().filter(|(name, _)| name == "LD_LIBRARY_PATH"));
+        // MPS serves one account at a time, so a client of it could wait, and make jobs wait.
+        command.env("CUDA_DEVICE_ORDER", "PCI_BUS_ID").env(MPS, "/nonexistent");
+        if let Depth::Context(gpu) = depth {
+            command.env("CUDA_VISIBLE_DEVICES", gpu);
+        }
+        let output = timeout(TIMEOUT, command.output())
+            .await
+            .map_err(|_| other(format!("no answer within {TIMEOUT:?}")))?;
+        let output = output.map_err(|error| other(format!("cannot start a process: {error}")))?;
+        let last_line =
+            output.stdout.trim_ascii().rsplit(|it| *it == b'\n').next().unwrap_or_default();
+        serde_json::from_slice(last_line)
+            .map_err(|_| other(format!("the test ended with {}", output.status)))?
+    }
+
+    fn answer(&self, depth: &Depth) -> Answer {
+        self.switch_user()
+            .map_err(|error| Error::Other(format!("cannot use a job's account: {error}")))?;
+        let library = self.library.as_deref();
+        match depth {
+            Depth::Versions => {
+                let mut builder = Nvml::builder();
+                library.inspect(|it| _ = builder.lib_path(it.as_os_str()));
+                match builder.init() {
+                    Err(NvmlError::LibRmVersionMismatch) => {
+                        Err(Error::Code { function: NVML_INIT.into(), code: NVML_VERSION_MISMATCH })
+                    }
+                    Ok(_) | Err(_) => Ok(()),
+                }
+            }
+            Depth::Driver => Cuda::open(library).map(drop),
+            Depth::Context(_) => Cuda::open(library)?.create_context().map(drop),
+        }
+    }
+
+    fn switch_user(&self) -> io::Result<()> {
+        let Some(name) = &self.account else { return Ok(()) };
+        let mut account = Account::find(name)?
+            .ok_or_else(|| io::Error::other(format!("there is no user `{name}`")))?;
+        device_groups::add(&mut account, self.library.as_deref());
+        switch_user(Some(&account))
+    }
+}
+
+/// Runs the probe and exits, if this process was started as one.
+pub fn run_if_asked() {
+    let mut arguments = env::args_os().skip(1);
+    if arguments.next().is_none_or(|it| it != ARGUMENT) {
+        return;
+    }
+    let request = arguments.next().unwrap_or_default();
+    let Ok((probe, depth)) = serde_json::from_slice::<(Probe, Depth)>(request.as_encoded_bytes())
+    else {
+        sys::exit_now(2)
+    };
+    let answer =
+        serde_json::to_string(&probe.answer(&depth)).expect("an answer serializes to JSON");
+    sys::exit_now(writeln!(io::stdout(), "\n{answer}").is_err().into())
+}
+
+/// Whether the answer is an error of the driver's installation, and so applies to every GPU of the machine.
+pub fn concerns_all_gpus(answer: &Answer) -> bool {
+    matches!(answer, Err(Error::Code { code: 34 | 802 | 803, .. }))
+}
+
+/// Only what `cuda.h` and `nvml.h` describe as a state of the machine makes a GPU unusable.
+pub fn judge(answer: &Answer, modes: Modes) -> Verdict {
+    if modes.compute == Some(ComputeMode::Prohibited) {
+        return Verdict::Unusable {
+            cause: "its compute mode is PROHIBITED".into(),
+            remedy: "run `sudo nvidia-smi -c DEFAULT`",
+        };
+    }
+    let Err(error) = answer else { return Verdict::Usable };
+    let code = match error {
+        Error::Code { function, .. } if function == NVML_INIT => Some(803),
+        Error::Code { code, .. } => Some(*code),
+        Error::Other(_) => None,
+    };
+    let (cause, remedy) = match (code, modes.compute) {
+        (Some(34), _) => (
+            "libcuda.so.1 is the toolkit's stub",
+            "remove the `stubs` directory from the worker's library path",
+        ),
+        // Another process, such as the server of MPS, has the only context.
+        (Some(46), Some(ComputeMode::Exclusive)) => return Verdict::Usable,
+        (Some(46), Some(ComputeMode::Shared)) => ("the device is unavailable", RESET),
+        (Some(100), _) => ("it finds no device", "check that jobs' accounts may open /dev/nvidia*"),
+        (Some(102), _) => ("the virtual GPU has no licence", "check the service nvidia-gridd"),
+        (Some(214), _) => ("uncorrectable ECC error", RESET),
+        (Some(220), _) => ("uncorrectable NVLink error", RESET),
+        (Some(802), _) => ("the system is not ready, as without Fabric Manager", START_FABRIC),
+        (Some(803 | 804), _) => (
+            "the driver's library and kernel module do not match, as after an upgrade",
+            "reboot the machine, and remove any cuda-compat package if that does not help",
+        ),
+        _ if modes.lacks_fabric => ("the GPU has not joined its NVLink fabric", START_FABRIC),
+        _ => return Verdict::Unknown(error.to_string()),
+    };
+    Verdict::Unusable { cause: format!("CUDA cannot start: {cause} ({error})"), remedy }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn definite(compute: Option<ComputeMode>) -> Vec<u32> {
+        let verdict = |code| {
+            judge(
+                &Err(Error::Code { function: "cuInit".into(), code }),
+                Modes { compute, lacks_fabric: false },
+            )
+        };
+        (1..2000).filter(|it| matches!(verdict(*it), Verdict::Unusable { .. })).collect()
+    }
+
+    /// Error 46 is normal under MPS (choderalab/openmmtools#768), and otherwise a fault (kubernetes-sigs/dra-driver-nvidia-gpu#982).
+    #[test]
+    fn only_documented_errors_make_a_gpu_unusable() {
+        assert_eq!(
+            definite(Some(ComputeMode::Shared)),
+            [34, 46, 100, 102, 214, 220, 802, 803, 804]
+        );
+        for mode in [None, Some(ComputeMode::Exclusive)] {
+            assert_eq!(definite(mode), [34, 100, 102, 214, 220, 802, 803, 804]);
+        }
+    }
+}

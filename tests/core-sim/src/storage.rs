@@ -1,0 +1,130 @@
+//! A machine's simulated data directory, in which the worker's own code makes room. Each deletion is checked against what the data is.
+
+use std::{cell::RefCell, collections::BTreeMap, time::Duration};
+
+use drigs_core::model::AttemptId;
+use drigs_worker::data::room::order::{Cost, Item, Stores};
+use drigs_worker::system::space::{Amount, Resource, Space};
+
+use super::planted::Plant;
+use super::world::{SECOND, Time};
+
+pub const SIZE: u64 = 1000;
+/// The free space below which the disk is low.
+pub const MINIMUM: u64 = 50;
+const WANTED_FOR: Time = 90 * SECOND;
+
+#[derive(Default)]
+pub struct Storage {
+    /// The size of the files that do not belong to DRIGS.
+    pub foreign: u64,
+    pub stored: BTreeMap<Key, Stored>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Key {
+    /// Has the dataset's directory name.
+    Dataset(String),
+    Attempt(AttemptId),
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Stored {
+    pub size: u64,
+    pub used_at: Time,
+    /// When the download of a dataset ends.
+    pub ready_at: Time,
+    /// The attempts that have used this data. It is in use while one of them is unfinished.
+    pub attempts: Vec<AttemptId>,
+    pub owner: Option<String>,
+    pub has_unsaved_results: bool,
+    pub was_stopped: bool,
+}
+
+/// The storage at one moment, as the worker sees it.
+pub struct Listing<'a> {
+    pub storage: RefCell<&'a mut Storage>,
+    pub now: Time,
+    pub unfinished: Vec<AttemptId>,
+    pub plant: Option<Plant>,
+    pub covered: RefCell<Vec<&'static str>>,
+}
+
+impl Storage {
+    pub fn free(&self) -> u64 {
+        SIZE - self.foreign - self.total(|_| true)
+    }
+
+    pub fn total(&self, is_counted: impl Fn(&Stored) -> bool) -> u64 {
+        self.stored.values().filter(|it| is_counted(it)).map(|it| it.size).sum()
+    }
+
+    /// Returns the size of the largest download that fits once no job runs, without the loss of an only copy.
+    pub fn room(&self) -> u64 {
+        (SIZE - self.foreign - self.total(Stored::is_only_copy)).saturating_sub(MINIMUM)
+    }
+}
+
+impl Stored {
+    fn is_only_copy(&self) -> bool {
+        self.has_unsaved_results || self.was_stopped
+    }
+}
+
+impl Listing<'_> {
+    /// Returns the size of the idle data that is no only copy.
+    pub fn expendable(&self) -> u64 {
+        self.storage.borrow().total(|it| self.is_idle(it) && !it.is_only_copy())
+    }
+
+    fn is_idle(&self, stored: &Stored) -> bool {
+        stored.ready_at <= self.now
+            && !stored.attempts.iter().any(|it| self.unfinished.contains(it))
+    }
+
+    fn cost(&self, key: &Key, stored: &Stored) -> Option<Cost> {
+        let was_stopped = stored.was_stopped && self.plant != Some(Plant::StoppedJobsAreNotKept);
+        match key {
+            Key::Dataset(_) if self.plant == Some(Plant::DatasetsAreNotEvicted) => None,
+            Key::Dataset(_) if self.now < stored.used_at + WANTED_FOR => Some(Cost::WantedCache),
+            Key::Dataset(_) => Some(Cost::IdleCache),
+            Key::Attempt(_) if stored.has_unsaved_results || was_stopped => Some(Cost::OnlyCopy),
+            Key::Attempt(_) => Some(Cost::JobFiles),
+        }
+    }
+}
+
+impl Stores for Listing<'_> {
+    type Key = Key;
+
+    fn list(&self, _: Resource, _: Cost) -> Vec<Item<Key>> {
+        let item = |(key, it): (&Key, &Stored)| {
+            let cost = self.cost(key, it).filter(|_| self.is_idle(it))?;
+            let (age, owner) = (Duration::from_millis(self.now - it.used_at), it.owner.clone());
+            Some(Item { key: key.clone(), cost, size: it.size, age, owner })
+        };
+        self.storage.borrow().stored.iter().filter_map(item).collect()
+    }
+
+    fn delete(&self, Item { key, .. }: &Item<Key>) -> bool {
+        let deleted = self.storage.borrow_mut().stored.remove(key).expect("it was listed");
+        let what = match key {
+            Key::Attempt(id) if deleted.is_only_copy() => {
+                assert!(
+                    self.expendable() == 0,
+                    "the only copy of {id} is deleted before cheaper data"
+                );
+                "only copy deleted"
+            }
+            Key::Attempt(_) => "job files deleted",
+            Key::Dataset(_) => "dataset evicted",
+        };
+        self.covered.borrow_mut().push(what);
+        true
+    }
+
+    fn space(&self) -> Space {
+        let (free, amount) = (self.storage.borrow().free(), |bytes| Amount { bytes, inodes: 0 });
+        Space { used: amount(SIZE - free), free: amount(free), minimum: amount(MINIMUM) }
+    }
+}
