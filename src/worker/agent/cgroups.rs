@@ -24,7 +24,7 @@ use rustix::{
 };
 use tracing::{info, warn};
 
-use crate::data::attempt_dir::{DataDir, Held, Launch};
+use crate::data::attempt_dir::{DataDir, Found, FoundState, Held, Launch};
 use crate::system::cgroup::budget::{self, Budget};
 use crate::system::cgroup::{Group, Kind, ParentCgroup, group, parent, unit};
 use crate::system::cgroup::{devices::DeviceFilter, group::PROBE};
@@ -288,6 +288,17 @@ impl Groups {
                     let _ = group::remove(&group.path);
                 }
             }
+        }
+    }
+}
+
+/// Reapplies the CPU and memory limits of running attempts after a worker restart. With recent systemd versions, the service's
+/// cgroup controllers must be disabled for the restart, which makes the kernel discard those limits.
+pub(super) fn restore_limits(found: &[Found]) {
+    let running = found.iter().filter(|found| matches!(found.state, FoundState::Running { .. }));
+    for launch in running.filter_map(|found| found.launch.as_ref()) {
+        if let Err(error) = launch.groups.iter().try_for_each(Group::apply_settings) {
+            warn!(attempt = %launch.attempt, %error, "cannot restore the cgroup limits of a running attempt; it may exceed its CPU and memory request");
         }
     }
 }

@@ -226,23 +226,24 @@ impl WorkerArgs {
         let proxy = Proxy::parse(self.proxy.as_deref().unwrap_or_default())?;
         let name = self.name.clone().unwrap_or_else(machine::host_name);
         check_name("--name", &name)?;
+        let size =
+            |flag: &'static str, text: &str| Bytes::parse(text, Bytes::from_mib(1)).context(flag);
         let memory = match &self.memory {
-            Some(text) => Bytes::parse(text, Bytes::from_mib(1)).context("--memory")?,
+            Some(text) => size("--memory", text)?,
             None => machine::memory()?,
         };
         ensure!(
             memory >= MIN_MEMORY,
             "--memory {memory} is too small; the minimum is {MIN_MEMORY}"
         );
-        let log_limit = Bytes::parse(&self.log_limit, Bytes::from_mib(1)).context("--log-limit")?;
+        let log_limit = size("--log-limit", &self.log_limit)?;
         ensure!(
             log_limit >= MIN_OUTPUT,
             "--log-limit {log_limit} is too small; the minimum is {MIN_OUTPUT}"
         );
         let age =
             Millis::parse(&self.keep_output, Millis::from_hours(24)).context("--keep-output")?;
-        let kept = Bytes::parse(&self.keep_output_size, Bytes::from_mib(1));
-        let kept = kept.context("--keep-output-size")?;
+        let kept = size("--keep-output-size", &self.keep_output_size)?;
         let cpus = self.cpus.map_or_else(machine::cpus, u64::from);
         ensure!((1..=100_000).contains(&cpus), "--cpus {cpus} is out of range: 1 to 100000");
         let labels = self.labels.iter().map(|text| parse_label(text));
@@ -274,18 +275,13 @@ impl WorkerArgs {
             notice_file: self.notice_file,
             ephemeral: self.ephemeral,
             log_limit,
-            cache_size: Bytes::parse(&self.cache_size, Bytes::from_mib(1))
-                .context("--cache-size")?,
+            cache_size: size("--cache-size", &self.cache_size)?,
             cache_limits: crate::data::cache::Limits {
-                each_user: Bytes::parse(&self.user_cache_size, Bytes::from_mib(1))
-                    .context("--user-cache-size")?,
-                all_datasets: Bytes::parse(&self.dataset_cache_size, Bytes::from_mib(1))
-                    .context("--dataset-cache-size")?,
-                all_images: Bytes::parse(&self.image_cache_size, Bytes::from_mib(1))
-                    .context("--image-cache-size")?,
+                each_user: size("--user-cache-size", &self.user_cache_size)?,
+                all_datasets: size("--dataset-cache-size", &self.dataset_cache_size)?,
+                all_images: size("--image-cache-size", &self.image_cache_size)?,
             },
-            checkpoint_budget: Bytes::parse(&self.checkpoint_budget, Bytes::from_mib(1))
-                .context("--checkpoint-budget")?,
+            checkpoint_budget: size("--checkpoint-budget", &self.checkpoint_budget)?,
             retention: Retention { age: age.to_duration(), bytes: kept.0, ..Retention::default() },
             limits: self.limits,
             run_as: RunAs::parse(self.run_as.as_deref()).context("--run-as")?,

@@ -18,7 +18,6 @@ mod pressure;
 mod renewal;
 mod runner;
 pub(crate) mod staging;
-mod startup;
 pub(crate) mod stop_all;
 mod stream;
 pub mod supervisor;
@@ -102,7 +101,7 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
     let boot_id = clock::boot_id().context("cannot read the kernel's boot id")?;
     let root = supervisor.dir().root().to_owned();
     if !Identity::exists(&root) {
-        startup::ensure_idle(root.clone(), &found).await?;
+        sweep::ensure_idle(root.clone(), &found).await?;
     }
     let identity = Identity::load(&root, &boot_id)?;
     let (token, connector) = (config.token.clone(), config.ways.clone());

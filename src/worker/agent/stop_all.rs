@@ -40,18 +40,11 @@ pub async fn stop_all(data_dir: &Path) -> anyhow::Result<()> {
     }
     info!(live = live.len(), "stopping all attempts");
     let stopped = tokio::time::timeout(DEADLINE, async {
-        while !live.is_empty() {
-            match events.next().await {
-                Some(Event::Ended { attempt, .. }) => {
-                    live.remove(&attempt);
-                }
-                Some(
-                    Event::Started { .. }
-                    | Event::ShimLost { .. }
-                    | Event::Unpausable { .. }
-                    | Event::Warning { .. },
-                ) => {}
-                None => break,
+        while !live.is_empty()
+            && let Some(event) = events.next().await
+        {
+            if let Event::Ended { attempt, .. } = event {
+                live.remove(&attempt);
             }
         }
     });

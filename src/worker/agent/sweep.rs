@@ -5,14 +5,15 @@ use std::{
     fmt, fs,
     io::{self, Write},
     os::unix::ffi::OsStrExt,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use anyhow::ensure;
 use tracing::warn;
 
+use super::connection::identity::IdentityConflict;
 use crate::data::attempt_dir::orphans::{self, Proof};
-use crate::data::attempt_dir::{DataDir, Exit, Prepared};
+use crate::data::attempt_dir::{DataDir, Exit, Found, Prepared};
 use crate::system::clock::wall_clock;
 use crate::system::env::NONCE;
 use crate::system::gpu::nvml::{self, ForeignProcess};
@@ -76,6 +77,34 @@ pub fn sweep(dir: &DataDir) {
         warn!(attempt = %it.attempt, processes = it.found.len(), "killing leftover processes of a finished attempt");
     }
     terminate(&leftovers);
+}
+
+/// Ensures that no job is still running from the data directory `root`, before a worker with a new identity uses it.
+///
+/// Fails if the directory has the record of a running job, because that job's worker may still be alive. Jobs may also remain from
+/// an earlier directory at this path that was deleted. Those are killed, because no worker can manage them any more.
+pub async fn ensure_idle(root: PathBuf, found: &[Found]) -> anyhow::Result<()> {
+    let live = found.iter().filter(|found| found.is_live()).count();
+    if live > 0 {
+        return Err(IdentityConflict::Orphans(root.display().to_string(), live).into());
+    }
+    let left = drigs_client::spawn_blocking(move || {
+        let shims = orphans::shims_of(&root);
+        if !shims.is_empty() {
+            let jobs = shims.len();
+            warn!(
+                jobs,
+                "killing jobs left over from an earlier worker whose data directory was deleted"
+            );
+        }
+        orphans::terminate(Proof { prepared: None, known: &shims })
+    });
+    let left = left.await?.len();
+    anyhow::ensure!(
+        left == 0,
+        "cannot kill all processes left by the previous worker that used this data directory; {left} still running"
+    );
+    Ok(())
 }
 
 /// Kills the leftover processes, and returns the number of survivors.

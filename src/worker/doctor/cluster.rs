@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use super::{Check, check::CONTROLLERS, local_worker};
-use crate::system::machine::host_name;
 use drigs_client::api::{Api, ApiError, ClusterView, Consistency, ErrorKind, WorkerView};
 use drigs_core::model::{Problem, ProblemKind};
 
@@ -20,9 +19,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Checks the health of the controllers, and the status that they report for this machine's worker. The worker's name
-    /// defaults to the host name.
-    pub async fn query(api: &dyn Api, name: Option<String>) -> Cluster {
+    /// Checks the health of the controllers, and the status that they report for this machine's worker, `name`.
+    pub async fn query(api: &dyn Api, name: String) -> Cluster {
         let answer = api.cluster().await;
         let is_unknown = answer.is_err();
         let check = answer.map_or_else(failed, |view| controllers(&view));
@@ -33,7 +31,6 @@ impl Cluster {
         }
         match api.workers(Consistency::Linearizable).await {
             Ok(workers) => {
-                let name = name.unwrap_or_else(host_name);
                 cluster.worker = workers.iter().find(|worker| worker.name == name).cloned();
                 cluster.workers = workers;
                 cluster.checks.push(worker(&name, cluster.worker.as_ref()));

@@ -37,20 +37,13 @@ impl Doctor for MachineDoctor {
 
 async fn run(scope: Scope<'_>) -> Vec<Check> {
     let (mut checks, has_gpus) = gpu::checks().await;
+    let name = scope.name.unwrap_or_else(crate::system::machine::host_name);
     if let Some((api, user)) = scope.api.zip(scope.self_test) {
-        checks.extend(
-            self_test::run(
-                api,
-                user,
-                scope.name.unwrap_or_else(crate::system::machine::host_name),
-                has_gpus,
-            )
-            .await,
-        );
+        checks.extend(self_test::run(api, user, name, has_gpus).await);
         return checks;
     }
     let mut cluster = match scope.api {
-        Some(api) => Cluster::query(api, scope.name).await,
+        Some(api) => Cluster::query(api, name).await,
         None => Cluster::default(),
     };
     if scope.is_unconfigured {

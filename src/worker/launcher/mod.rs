@@ -10,8 +10,6 @@ pub(crate) mod standby;
 
 use std::{
     collections::VecDeque,
-    env,
-    ffi::OsStr,
     fs,
     io::{self, BufRead, BufReader, BufWriter, Write},
     os::{
@@ -46,10 +44,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// If this process was started as the launcher, runs the launcher and never returns.
 pub fn run_if_asked() {
-    let mut arguments = env::args_os().skip(1);
-    if arguments.next().as_deref() != Some(OsStr::new(ARGUMENT)) {
-        return;
-    }
+    let Some(mut arguments) = sys::helper_arguments(ARGUMENT) else { return };
     let dir = arguments.next().unwrap_or_default();
     let code = match run(Path::new(&dir)) {
         Ok(()) => 0,

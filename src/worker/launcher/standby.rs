@@ -2,7 +2,7 @@
 //! on the first node. On each other node, this process keeps the attempt and its container alive, so that steps can start there.
 //! The job's shim kills it when the job stops.
 
-use std::{env, ffi::OsStr, thread};
+use std::thread;
 
 use crate::system::sys;
 
@@ -11,7 +11,7 @@ pub const ARGUMENT: &str = "__standby";
 
 /// If this process was started as a job's idle placeholder process, sleeps until it is killed. Otherwise returns at once.
 pub fn run_if_asked() {
-    if env::args_os().nth(1).as_deref() != Some(OsStr::new(ARGUMENT)) {
+    if sys::helper_arguments(ARGUMENT).is_none() {
         return;
     }
     // A signal that is meant for the job's steps must not end the job on this node.

@@ -3,10 +3,7 @@
 use std::{
     fs::File,
     io,
-    os::{
-        fd::{AsFd as _, BorrowedFd},
-        unix::fs::FileExt,
-    },
+    os::fd::{AsFd as _, BorrowedFd},
     time::{Duration, Instant},
 };
 
@@ -205,7 +202,7 @@ impl Members {
     pub fn tail(&self, ended: &Ended) -> Option<Tail> {
         let failed = self.ends.iter().find(|end| end.ended == *ended).and_then(|end| end.rank);
         let member = self.all.iter().find(|member| member.rank == failed).or(self.all.first())?;
-        let (printed, length) = member.last_bytes(tail::SCAN_BYTES).ok()?;
+        let (printed, length) = member.output.last_bytes(tail::SCAN_BYTES).ok()?;
         tail::extract(&printed, Bytes(length), member.rank)
     }
 
@@ -306,22 +303,8 @@ impl Member {
     }
 
     fn recent_output(&self) -> io::Result<String> {
-        let (bytes, _) = self.last_bytes(ERROR_SCAN_BYTES)?;
+        let (bytes, _) = self.output.last_bytes(ERROR_SCAN_BYTES)?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
-    }
-
-    /// Returns up to `max` bytes from the end of the output, and the output's length. Both include what a failing disk has not
-    /// accepted yet.
-    fn last_bytes(&self, max: u64) -> io::Result<(Vec<u8>, u64)> {
-        let file = self.output.file();
-        let end = file.metadata()?.len();
-        let mut bytes = vec![0; end.min(max) as usize];
-        let read = file.read_at(&mut bytes, end.saturating_sub(max))?;
-        bytes.truncate(read);
-        let unwritten = self.output.unwritten();
-        bytes.extend(&unwritten[unwritten.len().saturating_sub(max as usize)..]);
-        bytes.drain(..bytes.len().saturating_sub(max as usize));
-        Ok((bytes, end + unwritten.len() as u64))
     }
 }
 

@@ -30,7 +30,6 @@ mod stop;
 mod stop_message;
 mod stop_signal;
 mod supervise;
-mod time_limit;
 mod tracker;
 mod tree;
 mod watchdog;

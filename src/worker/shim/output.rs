@@ -5,6 +5,7 @@ use std::{
     io::{self, Write},
     os::fd::{AsFd, BorrowedFd},
     os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
@@ -34,8 +35,7 @@ const EXEMPT_BYTES: usize = 64 << 10;
 /// Writes a job's output file and enforces its size limit.
 #[derive(Debug)]
 pub struct Output {
-    attempt: AttemptDir,
-    rank: Option<u32>,
+    path: PathBuf,
     file: File,
     /// The readers of the job's output pipes. The first reads stdout, and normally stderr too. If stderr is redirected to its own
     /// file, a second one reads stderr.
@@ -59,17 +59,12 @@ pub struct Output {
 
 impl Output {
     pub fn create(attempt: &AttemptDir, rank: Option<u32>, limit: u64) -> io::Result<Output> {
-        let file = OpenOptions::new()
-            .read(true)
-            .append(true)
-            .create(true)
-            .mode(0o600)
-            .open(attempt.output_of(rank))?;
+        let path = attempt.output_of(rank);
+        let file =
+            OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(&path)?;
         let now = BootTime::now();
-        let pipe = pipe::create(&attempt.output_of(rank))?;
+        let pipe = pipe::create(&path)?;
         Ok(Output {
-            attempt: attempt.clone(),
-            rank,
             file,
             captures: vec![Capture::new(pipe)],
             unwritten: Vec::new(),
@@ -80,8 +75,9 @@ impl Output {
             dropped: 0,
             last_size: 0,
             grown_at: now,
-            times: Times::new(&attempt.output_of(rank), now),
+            times: Times::new(&path, now),
             base: 0,
+            path,
         })
     }
 
@@ -89,8 +85,17 @@ impl Output {
         &self.file
     }
 
-    pub(super) fn unwritten(&self) -> &[u8] {
-        &self.unwritten
+    /// Returns up to `max` bytes from the end of the output, and the output's length. Both include what a failing disk has not
+    /// accepted yet.
+    pub(super) fn last_bytes(&self, max: u64) -> io::Result<(Vec<u8>, u64)> {
+        let end = self.file.metadata()?.len();
+        let mut bytes = vec![0; end.min(max) as usize];
+        let read = self.file.read_at(&mut bytes, end.saturating_sub(max))?;
+        bytes.truncate(read);
+        let unwritten = &self.unwritten;
+        bytes.extend(&unwritten[unwritten.len().saturating_sub(max as usize)..]);
+        bytes.drain(..bytes.len().saturating_sub(max as usize));
+        Ok((bytes, end + unwritten.len() as u64))
     }
 
     pub fn pipe(&self) -> BorrowedFd<'_> {
@@ -111,7 +116,7 @@ impl Output {
     /// Separates the job's stderr from its stdout: creates a second pipe for stderr, whose contents are copied to the user's
     /// `file`.
     pub(super) fn separate_stderr(&mut self, file: Option<OutputFile>) -> io::Result<()> {
-        let pipe = pipe::create(&self.attempt.output_of(self.rank))?;
+        let pipe = pipe::create(&self.path)?;
         self.captures.push(Capture { file, ..Capture::new(pipe) });
         Ok(())
     }
@@ -213,10 +218,9 @@ impl Output {
     }
 
     fn replace_sidecar(&self, extension: &str, contents: &[u8]) -> io::Result<()> {
-        let output = self.attempt.output_of(self.rank);
-        let temp = output.with_extension("draft");
+        let temp = self.path.with_extension("draft");
         create_private(&temp)?.write_all(contents)?;
-        fs::rename(temp, output.with_extension(extension))
+        fs::rename(temp, self.path.with_extension(extension))
     }
 
     /// Drops the oldest output. A disk error must not fail the job, so errors are ignored and the next check retries.
@@ -268,7 +272,7 @@ mod tests {
 
     use super::*;
     use crate::data::attempt_dir::DataDir;
-    use crate::data::output::{Chunk, read, read_of, read_with_head};
+    use crate::data::output::{read, read_with_head};
     use drigs_core::model::{AttemptId, JobId, TaskId};
 
     const BLOCK: usize = 4096;
@@ -283,6 +287,10 @@ mod tests {
         (root, output)
     }
 
+    fn attempt_of(output: &Output) -> AttemptDir {
+        AttemptDir::at(output.path.with_file_name(""))
+    }
+
     /// Writes `blocks`, filling block `n` with the `n`th letter of the alphabet.
     fn print(output: &Output, blocks: std::ops::Range<u8>) {
         for block in blocks {
@@ -291,7 +299,7 @@ mod tests {
     }
 
     fn read_letters(output: &Output, from: u64) -> (u64, String, u64) {
-        let chunk = read(&output.attempt, from, 1 << 20).unwrap();
+        let chunk = read(&attempt_of(output), from, 1 << 20).unwrap();
         assert!(!chunk.complete);
         let letters = chunk.bytes.iter().step_by(BLOCK).map(|byte| char::from(*byte)).collect();
         (chunk.offset / BLOCK as u64, letters, chunk.dropped_before / BLOCK as u64)
@@ -345,7 +353,8 @@ mod tests {
                 print(&output, blocks);
                 output.keep_to_limit(BootTime::now());
             }
-            let read = |offset| read_with_head(&output.attempt, None, offset, 1 << 20).unwrap();
+            let read =
+                |offset| read_with_head(&attempt_of(&output), None, offset, 1 << 20).unwrap();
             assert_eq!(read(0).bytes, [b'a'; BLOCK]);
             let notice = read(BLOCK as u64);
             assert!(
@@ -370,7 +379,7 @@ mod tests {
         output.file = disk;
         output.captures[0].pipe.write_all(b"end").unwrap();
         output.copy_from_pipe();
-        let text = fs::read_to_string(output.attempt.output()).unwrap();
+        let text = fs::read_to_string(&output.path).unwrap();
         assert_eq!(
             &text[MAX_UNWRITTEN_BYTES - 1..],
             "a\ndrigs: 8K of output lost: the worker's disk was full or failing\nend"

@@ -60,6 +60,5 @@ pub fn is_simple(launch: &Launch) -> bool {
         && launch.steps.is_none()
         && launch.stdio.is_none()
         && launch.setup.is_none()
-        && launch.hooks.prolog.is_none()
-        && launch.hooks.epilog.is_none()
+        && launch.hooks.is_empty()
 }

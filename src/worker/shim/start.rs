@@ -26,7 +26,7 @@ use super::{activate::activate, script::Script};
 use crate::data::attempt_dir::{Ended, Exit, Launch, create_owned_dir};
 use crate::data::settings::apptainer::Image;
 use crate::data::settings::checkpoints::{self, Checkpoints};
-use crate::system::account::{Account, switch_user};
+use crate::system::account::switch_user;
 use crate::system::cgroup::{CgroupHandle, Group};
 use crate::system::clock::wall_clock;
 use crate::system::env::SHELL_PATH;
@@ -143,7 +143,7 @@ pub fn start_with(
                 .and_then(|()| prepare(launch, stdio).map_err(|it| (Step::Prepare, it)))
                 .and_then(|()| begin_setup(proof, launch, shim, [report.as_fd(), notices.as_fd()]))
                 .and_then(|provided| {
-                    become_user(launch.account.as_ref())?;
+                    switch_user(launch.account.as_ref()).map_err(|error| (Step::User, error))?;
                     die_with_parent(shim).map(|()| provided).map_err(|error| (Step::Prepare, error))
                 });
             if prepared.is_ok() {
@@ -262,8 +262,7 @@ impl StartError {
     }
 
     pub fn group(error: io::Error) -> Self {
-        let message = format!("cannot set up the job's cgroup: {}", error_text(&error));
-        StartError { message, errno: error.raw_os_error(), fault: Fault::Worker, cuda_code: None }
+        StartError::of_worker("set up the job's cgroup", &error)
     }
 
     pub fn secrets(error: io::Error) -> Self {
@@ -274,24 +273,22 @@ impl StartError {
     }
 
     pub fn runtime_dir(error: io::Error) -> Self {
-        let message =
-            format!("cannot create the job's temporary directory: {}", error_text(&error));
-        StartError { message, errno: error.raw_os_error(), fault: Fault::Worker, cuda_code: None }
+        StartError::of_worker("create the job's temporary directory", &error)
     }
 
     pub fn lease_expired() -> Self {
         let message = "the worker lost contact with the controllers before the job could start";
-        StartError {
-            message: message.to_owned(),
-            errno: None,
-            fault: Fault::Worker,
-            cuda_code: None,
-        }
+        StartError { fault: Fault::Worker, ..StartError::new(message) }
     }
 
     /// Returns a failure that the job's own settings caused.
     pub fn new(message: impl Into<String>) -> Self {
         StartError { message: message.into(), errno: None, fault: Fault::Settings, cuda_code: None }
+    }
+
+    fn of_worker(action: &str, error: &io::Error) -> Self {
+        let message = format!("cannot {action}: {}", error_text(error));
+        StartError { message, errno: error.raw_os_error(), fault: Fault::Worker, cuda_code: None }
     }
 
     fn failed(step: Step, error: &io::Error, launch: &Launch) -> Self {
@@ -329,12 +326,7 @@ impl StartError {
 
 impl From<io::Error> for StartError {
     fn from(error: io::Error) -> Self {
-        StartError {
-            message: format!("cannot start a process: {}", error_text(&error)),
-            errno: error.raw_os_error(),
-            fault: Fault::Worker,
-            cuda_code: None,
-        }
+        StartError::of_worker("start a process", &error)
     }
 }
 
@@ -586,7 +578,7 @@ fn remove_script_copies(proof: &SingleThreaded, launch: &Launch) {
     let Ok((exited, held_by_child)) = io::pipe() else { return };
     match proof.fork() {
         Ok(Fork::Child) => {
-            if become_user(launch.account.as_ref()).is_ok() {
+            if switch_user(launch.account.as_ref()).is_ok() {
                 script.remove_copies();
             }
             sys::exit_now(0)
@@ -631,10 +623,6 @@ fn prepare(launch: &Launch, stdio: &Stdio<'_>) -> io::Result<()> {
     umask(Mode::from_bits_truncate(launch.umask));
     sys::unblock_signals();
     Ok(())
-}
-
-fn become_user(account: Option<&Account>) -> Result<(), StepError> {
-    switch_user(account).map_err(|error| (Step::User, error))
 }
 
 /// Makes the kernel kill this process if `parent` dies. The signal is tied to the parent *thread*, and shims and watchdogs have only

@@ -28,7 +28,7 @@ use super::{
     scratch, shutdown,
     start::{self, StartError},
     stop::{Escalation, StopStep},
-    stop_message, time_limit,
+    stop_message,
     tracker::Tracker,
     tree,
     watchdog::Watchdog,
@@ -44,7 +44,7 @@ use crate::data::{self, secrets};
 use crate::system::cgroup::Group;
 use crate::system::clock::{BootTime, wall_clock};
 use crate::system::env::INTERACTIVE;
-use crate::system::sys::{self, Reaped, SingleThreaded, Usage};
+use crate::system::sys::{self, SingleThreaded, Usage};
 use drigs_client::telemetry::print_stderr;
 use drigs_core::model::{Collect as _, EndReason, Millis, Timestamp, submit_context::Variables};
 
@@ -321,17 +321,11 @@ impl Shim {
 
     /// Reaps all exited children, and returns whether any children remain.
     fn reap(&mut self) -> bool {
-        let has_children = loop {
-            match sys::reap() {
-                Reaped::Child { pid, status, usage } => {
-                    self.usage.cpu += usage.cpu;
-                    self.usage.max_rss_bytes = self.usage.max_rss_bytes.max(usage.max_rss_bytes);
-                    self.members.on_exit(pid, status, &self.launch);
-                }
-                Reaped::NoneEnded => break true,
-                Reaped::NoChildren => break false,
-            }
-        };
+        let has_children = sys::reap_all(|pid, status, usage| {
+            self.usage.cpu += usage.cpu;
+            self.usage.max_rss_bytes = self.usage.max_rss_bytes.max(usage.max_rss_bytes);
+            self.members.on_exit(pid, status, &self.launch);
+        });
         if self.exits_seen < self.members.count_ended() {
             self.exits_seen = self.members.count_ended();
             self.members.copy_output();
@@ -625,8 +619,14 @@ impl Shim {
     /// Stops the job if it reaches its time limit or prints nothing for too long. Each limit triggers at most once, and time for
     /// which the job was frozen does not count.
     fn check_limits(&mut self, now: BootTime) {
-        let elapsed = now.since(self.limits_began().unwrap_or(now));
-        self.notified &= !time_limit::update(self.inbox.time_limit(), &mut self.launch, elapsed);
+        if let Some(limit) = self.inbox.time_limit().filter(|it| *it != self.launch.time_limit) {
+            // `drigs update` has changed the limit. Re-arm the checkpoint signal, unless its new time has passed.
+            self.launch.time_limit = limit;
+            let elapsed = now.since(self.limits_began().unwrap_or(now));
+            let notice = self.launch.checkpoints.as_ref().and_then(|it| it.notice);
+            self.notified &=
+                notice.is_none_or(|it| limit.is_some_and(|limit| elapsed + it.before >= limit));
+        }
         if self.notice_at().is_some_and(|at| now >= at) {
             self.notified = true;
             self.request_checkpoint();
@@ -773,12 +773,8 @@ impl Shim {
             [self.notice_at(), self.time_limit_at(), self.contact_lost_at(), self.stalled_at()];
         let step = self.escalation.as_ref().map(Escalation::due);
         let limits = limits.into_iter().flatten().filter(|_| !self.is_paused);
-        let next = limits
-            .chain(step)
-            .chain(self.announce_at())
-            .map(|at| at.since(now).to_duration())
-            .min();
-        next.map_or(max, |next| next.min(max))
+        let next = limits.chain(step).chain(self.announce_at()).min();
+        next.map_or(max, |at| at.since(now).to_duration().min(max))
     }
 }
 

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use super::{freeze::Freezer, scope::Scope, start};
 use crate::system::{
     clock::BootTime,
-    sys::{self, Fork, Reaped, SingleThreaded},
+    sys::{self, Fork, SingleThreaded},
 };
 use drigs_core::model::Millis;
 
@@ -89,7 +89,8 @@ fn run(shim: i32, inbox: &UnixDatagram, timer: &OwnedFd, signals: BorrowedFd<'_>
     loop {
         while sys::wait_signal(Duration::ZERO).is_some() {}
         // A shim that exits has sent its last message before, so the messages are read afterwards.
-        let is_shim_gone = reap_children(shim);
+        let mut is_shim_gone = false;
+        sys::reap_all(|pid, _, _| is_shim_gone |= pid == shim);
         while let Ok(length) = inbox.recv(&mut buffer) {
             watch = serde_json::from_slice(&buffer[..length]).unwrap_or(watch);
         }
@@ -109,15 +110,6 @@ fn run(shim: i32, inbox: &UnixDatagram, timer: &OwnedFd, signals: BorrowedFd<'_>
         let timeout = set_timer(timer, wake_at).map_or(RECHECK_INTERVAL, |()| Millis(u64::MAX));
         let _ = sys::poll_readable(&[inbox.as_fd(), timer.as_fd(), signals], timeout.to_duration());
     }
-}
-
-/// Reaps all exited children, and returns whether the shim was among them.
-fn reap_children(shim: i32) -> bool {
-    let mut is_gone = false;
-    while let Reaped::Child { pid, .. } = sys::reap() {
-        is_gone |= pid == shim;
-    }
-    is_gone
 }
 
 /// Makes `timer` readable from the time `at` on, or never.

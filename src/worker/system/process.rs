@@ -92,7 +92,7 @@ impl Process {
             Err(Errno::SRCH) => return Ok(()),
             Err(error) => return Err(error.into()),
         };
-        if Stat::read(self.pid).is_none_or(|stat| stat.process != self) {
+        if !self.is_there() {
             return Ok(());
         }
         match pidfd_send_signal(opened, signal) {

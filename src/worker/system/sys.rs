@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use rustix::{
     event::{PollFd, Timespec, poll},
     io::Errno,
@@ -127,27 +128,15 @@ impl SingleThreaded {
 
     pub fn fork(&self) -> io::Result<Fork> {
         // SAFETY: no other thread exists, so the child may do whatever the parent may.
-        match unsafe { libc::fork() } {
-            -1 => Err(io::Error::last_os_error()),
-            0 => Ok(Fork::Child),
-            pid => Ok(Fork::Parent(
-                Pid::from_raw(pid).expect("fork should return a positive pid to the parent"),
-            )),
-        }
+        Fork::from_returned(unsafe { libc::fork() })
     }
 
     /// Forks a sibling of this process (`CLONE_PARENT`). The new process is a child of this process's parent, which must reap it.
     pub fn fork_sibling(&self) -> io::Result<Fork> {
         let (flags, unused) = (libc::c_long::from(libc::CLONE_PARENT | libc::SIGCHLD), 0_usize);
         // SAFETY: no other thread exists. No stack is passed, so the child continues on a copy of this one, as after `fork`.
-        match unsafe { libc::syscall(libc::SYS_clone, flags, unused, unused, unused, unused) } {
-            -1 => Err(io::Error::last_os_error()),
-            0 => Ok(Fork::Child),
-            pid => {
-                let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
-                Ok(Fork::Parent(pid.expect("clone returns a child's pid")))
-            }
-        }
+        let pid = unsafe { libc::syscall(libc::SYS_clone, flags, unused, unused, unused, unused) };
+        Fork::from_returned(pid as i32)
     }
 
     /// Forks a child directly into the v2 cgroup directory `group`. Fails if the kernel or a container runtime disallows
@@ -161,14 +150,15 @@ impl SingleThreaded {
         };
         let size = size_of::<CloneArguments>();
         // SAFETY: no other thread exists. No stack is passed, so the child continues on a copy of this one, as after `fork`.
-        match unsafe { libc::syscall(libc::SYS_clone3, &raw mut arguments, size) } {
-            -1 => Err(io::Error::last_os_error()),
-            0 => Ok(Fork::Child),
-            pid => {
-                let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
-                Ok(Fork::Parent(pid.expect("clone3 returns a child's pid")))
-            }
-        }
+        let pid = unsafe { libc::syscall(libc::SYS_clone3, &raw mut arguments, size) };
+        Fork::from_returned(pid as i32)
+    }
+}
+
+impl Fork {
+    /// Interprets the return value of `fork` or `clone`, which is 0 in the child.
+    fn from_returned(pid: i32) -> io::Result<Fork> {
+        Ok(Pid::from_raw(check(pid)?).map_or(Fork::Child, Fork::Parent))
     }
 }
 
@@ -178,10 +168,8 @@ const CLONE_INTO_CGROUP: u64 = 0x2_0000_0000;
 /// Gives this process its own mounts. It still sees those that the machine adds later. Needs `CAP_SYS_ADMIN`.
 pub(crate) fn unshare_mounts() -> io::Result<()> {
     // SAFETY: a new mount namespace changes no memory and no descriptor.
-    match unsafe { libc::unshare(libc::CLONE_NEWNS) } {
-        0 => mount(c"/", libc::MS_REC | libc::MS_SLAVE),
-        _ => Err(io::Error::last_os_error()),
-    }
+    check(unsafe { libc::unshare(libc::CLONE_NEWNS) })?;
+    mount(c"/", libc::MS_REC | libc::MS_SLAVE)
 }
 
 /// Passes this process's later mounts on to the namespaces of its children. Call it only after [`unshare_mounts`].
@@ -219,16 +207,20 @@ fn mount_new(kind: &CStr, path: &CStr, options: &str) -> io::Result<()> {
 
 fn mount(path: &CStr, flags: libc::c_ulong) -> io::Result<()> {
     // SAFETY: the path outlives the call, and these operations take no file system type or data.
-    match unsafe { libc::mount(path.as_ptr(), path.as_ptr(), ptr::null(), flags, ptr::null()) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
+    check(unsafe { libc::mount(path.as_ptr(), path.as_ptr(), ptr::null(), flags, ptr::null()) })
+        .map(drop)
 }
 
 /// Exits without running destructors or flushing buffers inherited from the parent.
 pub fn exit_now(code: i32) -> ! {
     // SAFETY: _exit takes any code and does not return.
     unsafe { libc::_exit(code) }
+}
+
+/// Returns the remaining arguments, if this process was started as the helper whose first argument is `name`.
+pub fn helper_arguments(name: &str) -> Option<std::env::ArgsOs> {
+    let mut arguments = std::env::args_os();
+    (arguments.nth(1)? == name).then_some(arguments)
 }
 
 /// Calls `execve(2)`. Returns only on failure.
@@ -326,19 +318,7 @@ pub fn peer_uid(stream: &UnixStream) -> io::Result<u32> {
 
 /// Returns the ids that the socket's peer had when it connected. The pid is 0 if the peer is outside this PID namespace.
 pub fn peer_credentials(stream: &UnixStream) -> io::Result<libc::ucred> {
-    let mut peer = libc::ucred { pid: 0, uid: u32::MAX, gid: u32::MAX };
-    let mut length = size_of::<libc::ucred>() as libc::socklen_t;
-    // SAFETY: the buffer is a ucred and `length` says so.
-    check(unsafe {
-        libc::getsockopt(
-            stream.as_raw_fd(),
-            libc::SOL_SOCKET,
-            libc::SO_PEERCRED,
-            (&raw mut peer).cast(),
-            &raw mut length,
-        )
-    })?;
-    Ok(peer)
+    Ok(getsockopt(stream, PeerCredentials)?.into())
 }
 
 /// Returns the number of clock ticks per second, the unit of process start times.
@@ -405,6 +385,17 @@ pub fn reap() -> Reaped {
         0 => Reaped::NoneEnded,
         1.. => Reaped::Child { pid, status: read_status(status), usage: read_usage(&usage) },
         _ => Reaped::NoChildren,
+    }
+}
+
+/// Reaps all exited children, passing each to `on_exit`, and returns whether any children remain.
+pub fn reap_all(mut on_exit: impl FnMut(i32, WaitStatus, Usage)) -> bool {
+    loop {
+        match reap() {
+            Reaped::Child { pid, status, usage } => on_exit(pid, status, usage),
+            Reaped::NoneEnded => return true,
+            Reaped::NoChildren => return false,
+        }
     }
 }
 

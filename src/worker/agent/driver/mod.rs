@@ -7,7 +7,7 @@ pub mod gpu_env;
 pub mod native;
 pub(crate) mod project;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::Path};
 
 use self::gang::Gang;
 use crate::data::settings::{checkpoints::Checkpoints, steps::StepSetup};
@@ -73,4 +73,8 @@ pub struct Limits {
 
 impl Limits {
     pub const DEFAULT_LOG: Bytes = Bytes::from_mib(64);
+}
+
+pub(super) fn path_text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
 }

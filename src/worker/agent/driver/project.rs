@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use super::Work;
+use super::{Work, path_text};
 use crate::data::cache::{self, Kind};
 use crate::data::settings::setup::{ENV_DIR, Entry, JobDirs, LocalDataset, Setup};
 use crate::data::{datasets, results};
@@ -24,22 +24,22 @@ pub fn plan(
     let results_file = results::path(&dir, in_container || work.account.is_some());
     let seen = match results_file.parent().filter(|_| in_container) {
         Some(outside) => {
-            work.volumes.insert(text(outside), results::CONTAINER_DIR.to_owned());
+            work.volumes.insert(path_text(outside), results::CONTAINER_DIR.to_owned());
             Path::new(results::CONTAINER_DIR).join(results::FILE)
         }
         None => results_file.clone(),
     };
-    work.variables.insert(results::VARIABLE.to_owned(), text(&seen));
+    work.variables.insert(results::VARIABLE.to_owned(), path_text(&seen));
 
     let user = assignment.user.as_ref().filter(|_| in_container || project.environment.is_some());
     let cache = user.map(|user| Entry::of_user(data, user));
-    work.cache = cache.as_ref().map(|it| text(it.path()));
+    work.cache = cache.as_ref().map(|it| path_text(it.path()));
 
     let mut local = Vec::new();
     for (used, dataset) in
         project.datasets.iter().filter_map(|it| Some((it, it.resolved.as_ref()?)))
     {
-        let outside = text(&datasets::path(data, dataset));
+        let outside = path_text(&datasets::path(data, dataset));
         let seen = used.dir.clone().filter(|_| used.link().is_none()).unwrap_or(outside.clone());
         work.volumes.insert(outside, format!("{seen}:ro"));
         work.variables.insert(used.variable(), seen);
@@ -72,8 +72,4 @@ pub fn caches(data: &DataDir, Assignment { spec, user, .. }: &Assignment) -> Vec
         entries.push(Entry::of_user(data, user));
     }
     entries
-}
-
-fn text(path: &Path) -> String {
-    path.to_string_lossy().into_owned()
 }

@@ -22,9 +22,9 @@ pub struct Checks {
 
 #[derive(Debug, Default)]
 struct Check {
-    index: u32,
     is_in_use: bool,
-    /// A change of these two makes a probe due.
+    /// A change of these three makes a probe due.
+    index: u32,
     driver_files: u64,
     modes: Modes,
     /// Whether the probe that is due has started: at any depth, and with a context.
@@ -59,11 +59,8 @@ impl Checks {
             let check = self.gpus.entry(gpu.uuid.clone()).or_default();
             check.is_in_use = *is_in_use;
             let before = check.verdict();
-            let current = (
-                gpu.index,
-                snapshot.driver_files,
-                snapshot.modes.get(&gpu.uuid).copied().unwrap_or_default(),
-            );
+            let modes = snapshot.modes.get(&gpu.uuid).copied().unwrap_or_default();
+            let current = (gpu.index, snapshot.driver_files, modes);
             if (check.index, check.driver_files, check.modes) != current
                 || check.repeat_at.is_some_and(|at| at <= Instant::now())
             {

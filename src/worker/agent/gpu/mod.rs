@@ -5,7 +5,6 @@ mod failures;
 mod fault_history;
 pub mod guard;
 pub(super) mod idle;
-mod mig;
 mod policy;
 mod reported;
 mod unclaimed;
@@ -196,17 +195,12 @@ impl Gpus {
     /// Returns why a job cannot have these GPUs, which the leader did not know when it placed the job.
     pub(crate) fn obstacle(&self, grants: &[GpuGrant]) -> Option<String> {
         let snapshot = self.snapshot.borrow();
-        snapshot.gpus.iter().filter(|gpu| grants.iter().any(|it| it.gpu == gpu.uuid)).find_map(
-            |gpu| {
-                let withheld =
-                    self.policy.withholds(gpu).map(|it| format!("{}{it}", Gpu::WITHHELD));
-                Some(format!(
-                    "GPU {}: {}",
-                    gpu.index,
-                    withheld.or_else(|| self.checks.fault(&gpu.uuid))?
-                ))
-            },
-        )
+        let is_granted = |gpu: &&Gpu| grants.iter().any(|it| it.gpu == gpu.uuid);
+        snapshot.gpus.iter().filter(is_granted).find_map(|gpu| {
+            let withheld = self.policy.withholds(gpu).map(|it| format!("{}{it}", Gpu::WITHHELD));
+            let cause = withheld.or_else(|| self.checks.fault(&gpu.uuid))?;
+            Some(format!("GPU {}: {cause}", gpu.index))
+        })
     }
 
     pub(crate) fn add_device_groups(&self, account: &mut Account) {
@@ -223,7 +217,7 @@ impl Gpus {
     /// layout changed while in use, its new instances are marked unschedulable until those attempts end.
     pub fn offer<'a>(&self, held: impl Iterator<Item = (AttemptId, &'a GpuUuid)>) -> GpuSnapshot {
         let mut snapshot = self.now();
-        mig::quarantine_repartitioned(&mut snapshot, held);
+        quarantine_repartitioned(&mut snapshot, held);
         let is_closed = snapshot.is_closed || self.watcher.is_none() && self.policy.maintenance;
         for gpu in &mut snapshot.gpus {
             if let Some(reason) =
@@ -332,6 +326,28 @@ impl FromStr for Inventory {
             _ => bail!(
                 "`{text}` is not auto, none, simulated:SPEC or fake-nvml:SPEC (such as simulated:2xT4)"
             ),
+        }
+    }
+}
+
+/// Marks a card's new MIG instances as unschedulable while an attempt still runs on its previous MIG layout. `held` lists the
+/// GPUs of all running attempts. The new instances have new UUIDs, but may cover the VRAM that the attempt uses.
+fn quarantine_repartitioned<'a>(
+    snapshot: &mut GpuSnapshot,
+    held: impl Iterator<Item = (AttemptId, &'a GpuUuid)>,
+) {
+    for (attempt, old) in held {
+        if !snapshot.is_removed(old) {
+            continue;
+        }
+        let reason = format!(
+            "the MIG layout changed while {attempt} was running; the GPU is unavailable until that attempt ends"
+        );
+        let GpuSnapshot { gpus, cards, .. } = snapshot;
+        let is_same_card = |uuid: &GpuUuid| cards.get(uuid) == cards.get(old);
+        let offered = gpus.iter_mut().filter(|gpu| gpu.health == GpuHealth::Healthy);
+        for gpu in offered.filter(|gpu| is_same_card(&gpu.uuid)) {
+            gpu.health = GpuHealth::Quarantined { reason: reason.clone() };
         }
     }
 }

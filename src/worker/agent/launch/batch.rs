@@ -8,7 +8,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::agent::{driver::Work, staging::host_path};
+use crate::agent::driver::{Work, path_text};
+use crate::agent::staging::host_path;
 use crate::data::attempt_dir::{DataDir, JobStdio, Launch};
 use crate::data::settings::steps::{
     self, JobLabel, ProgramFile, RuntimeDir, StepSettings, StepSetup,
@@ -90,11 +91,11 @@ impl StepPreparer {
             ("DRIGS_NODE", node.to_string()),
             ("DRIGS_NODE_LIST", serde_json::to_string(node_list)?),
             ("DRIGS_TASK_NUMBER", number.to_string()),
-            ("DRIGS_PROGRAM", text(&program)),
-            ("DRIGS_TMPDIR", text(&visible_dir.join(steps::TMP))),
+            ("DRIGS_PROGRAM", path_text(&program)),
+            ("DRIGS_TMPDIR", path_text(&visible_dir.join(steps::TMP))),
             (steps::CONTROLLERS, controllers.join(",")),
         ];
-        let ca = dir.ca.as_ref().map(|_| (steps::TLS_CA, text(&visible_dir.join(steps::CA))));
+        let ca = dir.ca.as_ref().map(|_| (steps::TLS_CA, path_text(&visible_dir.join(steps::CA))));
         let gpus = spec.exclusive_gpu_request().map(|it| ("DRIGS_REQUESTED_GPUS", it.to_string()));
         let env = variables.into_iter().chain(ca).chain(gpus).map(env_var).into_map();
 
@@ -107,7 +108,7 @@ impl StepPreparer {
             work.limits.stall = None;
         }
         if !wrapper.is_empty() {
-            wrapper.insert(0, text(&program));
+            wrapper.insert(0, path_text(&program));
         }
         let (wrapper_len, signal_steps) = (wrapper.len(), steps.signal_steps);
         let label = Some(JobLabel { number, worker: work.worker.to_string() });
@@ -159,7 +160,9 @@ impl StepPreparer {
             mounts.extend(self.libraries.iter().map(mount));
         }
         let mounts = mounts.into_iter();
-        mounts.map(|(host, inside)| (text(&host), format!("{CONTAINER_DIR}/{inside}"))).into_map()
+        mounts
+            .map(|(host, inside)| (path_text(&host), format!("{CONTAINER_DIR}/{inside}")))
+            .into_map()
     }
 }
 
@@ -205,7 +208,7 @@ pub fn stdio_files(
             let home = work.account.as_ref().map(|it| it.home.clone());
             let home = home.or_else(|| env::var("HOME").ok());
             let submitted_from = work.env.get(SUBMIT_DIR).cloned();
-            [mounted.as_deref().map(text), inside, submitted_from, home]
+            [mounted.as_deref().map(path_text), inside, submitted_from, home]
                 .into_iter()
                 .flatten()
                 .collect()
@@ -227,9 +230,5 @@ fn shared_libraries(maps: &str) -> BTreeSet<PathBuf> {
 }
 
 fn file_name(path: &Path) -> String {
-    text(path.file_name().unwrap_or_default().as_ref())
-}
-
-fn text(path: &Path) -> String {
-    path.to_string_lossy().into_owned()
+    path_text(path.file_name().unwrap_or_default().as_ref())
 }

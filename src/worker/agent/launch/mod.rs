@@ -14,8 +14,8 @@ use super::cgroups::Groups;
 use super::config::Config;
 use super::driver::{self, Limits, Work, apptainer, docker, gang, gpu_env::Visibility, native};
 use super::gpu::{Gpus, guard::Mode};
+use super::health::Health;
 use super::staging::Staged;
-use super::{health::Health, startup::find_cgroups};
 use crate::data::attempt_dir::{DataDir, Launch, outcome_now};
 use crate::data::datasets;
 use crate::data::settings::apptainer::Apptainer;
@@ -308,8 +308,7 @@ impl LaunchBuilder {
     fn use_staged(&self, work: &mut Work, Staged { plan, directories, .. }: &Staged) {
         work.account.clone_from(&plan.account);
         if directories.is_private {
-            work.working_dir =
-                Some(self.dir.attempt(work.attempt).files().to_string_lossy().into_owned());
+            work.working_dir = Some(driver::path_text(&self.dir.attempt(work.attempt).files()));
             // The files are already downloaded. An entry without an archive tells the Docker driver to mount their directory.
             work.files = Some(Files { packed: None, ..Files::new(bytes::Bytes::new()) });
         }
@@ -366,6 +365,12 @@ impl LaunchBuilder {
             cache: None,
         }
     }
+}
+
+async fn find_cgroups(dir: &DataDir, limits: bool) -> Arc<Groups> {
+    let root = dir.root().to_owned();
+    let found = drigs_client::spawn_blocking(move || Groups::find(&root, limits)).await;
+    Arc::new(found.unwrap_or_default())
 }
 
 async fn find_apptainer(for_other_users: bool) -> Option<Apptainer> {

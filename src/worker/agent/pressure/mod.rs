@@ -3,7 +3,6 @@
 //! As a file system runs [low](crate::system::space::Space::minimum), the worker evicts caches, then takes only cleanup jobs, and then
 //! stops the largest writer. Measuring and deleting can take minutes, so each has a thread.
 
-mod evictor;
 mod gauge;
 mod monitor;
 mod places;
@@ -19,7 +18,7 @@ use std::{
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use tokio::sync::{oneshot, watch};
 
-use self::monitor::{Monitor, Request, Status};
+use self::monitor::{Failure, Monitor, Request, Status};
 use super::config::Config;
 use crate::{data::attempt_dir::DataDir, system::space::Space};
 use drigs_core::model::{AttemptId, EndReason, Ending, Problem};
@@ -52,8 +51,7 @@ impl Pressure {
         let ((requests, inbox), (publish, status)) =
             (mpsc::channel(), watch::channel(Status::default()));
         let (stop, stops) = tokio::sync::mpsc::channel(1);
-        let evictor = evictor::Evictor::start(dir.clone())?;
-        let monitor = Monitor::new(config, dir, evictor, &watched, publish, stop);
+        let monitor = Monitor::new(config, dir, &watched, publish, stop)?;
         std::thread::Builder::new()
             .name(String::from("disk-pressure"))
             .spawn(move || monitor.run(&inbox))?;
@@ -90,12 +88,8 @@ impl Pressure {
         }
         let (reply, excuse) = oneshot::channel();
         let ran_for = outcome.ran_for.unwrap_or_default().to_duration();
-        let _ = self.requests.send(Request::Judge {
-            attempt,
-            failed_at: Instant::now(),
-            ran_for,
-            reply,
-        });
+        let failure = Failure { attempt, failed_at: Instant::now(), ran_for, reply };
+        let _ = self.requests.send(Request::Judge(failure));
         let judged = async move {
             if let Ok(Ok(excuse)) = tokio::time::timeout(JUDGE_TIMEOUT, excuse).await {
                 outcome.append_message(&excuse);

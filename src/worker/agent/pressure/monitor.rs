@@ -1,12 +1,13 @@
-//! The thread that watches the file systems.
+//! The threads that watch the file systems and make room on them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,
+    io,
     path::PathBuf,
     sync::{
         Arc,
-        mpsc::{Receiver, RecvTimeoutError},
+        mpsc::{Receiver, RecvTimeoutError, Sender, channel},
     },
     time::{Duration, Instant, SystemTime},
 };
@@ -16,12 +17,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{info, warn};
 
 use super::{
-    evictor::{Evictor, MIN_PAUSE, after_pause},
     gauge::Gauge,
     survey::{Survey, Writer, account_name, uid_of},
 };
-use crate::agent::config::Config;
-use crate::data::attempt_dir::DataDir;
+use crate::agent::{config::Config, staging};
+use crate::data::{attempt_dir::DataDir, room};
 use crate::system::clock::CLOCK_TICK;
 use crate::system::space::{Resource, Space};
 use drigs_core::model::{AttemptId, Collect as _, JobSpec, Problem, ProblemKind};
@@ -29,12 +29,14 @@ use drigs_core::model::{AttemptId, Collect as _, JobSpec, Problem, ProblemKind};
 pub enum Request {
     Enable(bool),
     /// Asks for the reason why a failure is not the attempt's own. There is no reply if it is.
-    Judge {
-        attempt: AttemptId,
-        failed_at: Instant,
-        ran_for: Duration,
-        reply: oneshot::Sender<String>,
-    },
+    Judge(Failure),
+}
+
+pub struct Failure {
+    pub attempt: AttemptId,
+    pub failed_at: Instant,
+    pub ran_for: Duration,
+    pub reply: oneshot::Sender<String>,
 }
 
 #[derive(Clone, Default, PartialEq)]
@@ -54,6 +56,12 @@ pub struct Monitor {
     status: watch::Sender<Status>,
     stop: mpsc::Sender<(AttemptId, String)>,
 }
+
+/// [Makes room](room) while the disk of the data directory is nearly full.
+///
+/// A handle to the eviction thread, which ends when this is dropped. A request says whether no job is filling the disk. An urgent one
+/// also has a channel, which the thread closes when it has finished.
+struct Evictor(Sender<(bool, Option<Sender<()>>)>);
 
 /// One resource of one file system.
 struct Watch {
@@ -79,6 +87,10 @@ const JUDGE_CHECKS: u32 = 12;
 
 /// The longest period of a file system that is not low.
 const MAX_PERIOD: Duration = Duration::from_secs(10);
+/// The pause after an eviction or a survey is this time, plus [`PAUSE_FACTOR`] times its duration.
+const MIN_PAUSE: Duration = Duration::from_secs(2);
+const PAUSE_FACTOR: u32 = 20;
+const MAX_EVICTION_WAIT: Duration = Duration::from_secs(5);
 const RESERVE_FILES: usize = 24;
 const MAX_RESERVE_FILE_BYTES: u64 = 512 << 10;
 
@@ -86,49 +98,34 @@ impl Monitor {
     pub fn new(
         config: Arc<Config>,
         dir: DataDir,
-        evictor: Evictor,
         paths: &[PathBuf],
         status: watch::Sender<Status>,
         stop: mpsc::Sender<(AttemptId, String)>,
-    ) -> Monitor {
+    ) -> io::Result<Monitor> {
         let watches = paths.iter().flat_map(|path| {
             [Resource::Bytes, Resource::Inodes].map(|it| Watch::new(path.clone(), it))
         });
-        Monitor {
-            config,
-            dir,
-            evictor,
-            watches: watches.collect(),
-            reserve: Vec::new(),
-            status,
-            stop,
-        }
+        let (watches, evictor) = (watches.collect(), Evictor::start(dir.clone())?);
+        Ok(Monitor { config, dir, evictor, watches, reserve: Vec::new(), status, stop })
     }
 
     pub fn run(mut self, requests: &Receiver<Request>) {
         let (mut is_enabled, mut failures) = (false, Vec::new());
         loop {
-            let request = requests.recv_timeout(INTERVAL);
-            match request {
+            match requests.recv_timeout(INTERVAL) {
                 Err(RecvTimeoutError::Disconnected) => return,
                 Ok(Request::Enable(wanted)) => is_enabled = wanted,
-                Ok(Request::Judge { attempt, failed_at, ran_for, reply }) => {
-                    failures.push((attempt, failed_at, ran_for, reply, JUDGE_CHECKS))
-                }
+                Ok(Request::Judge(failure)) => failures.push((failure, JUDGE_CHECKS)),
                 Err(RecvTimeoutError::Timeout) => {}
             }
             match is_enabled {
                 true => self.check(),
                 false => self.publish(Status::default()),
             }
-            for (attempt, failed_at, ran_for, reply, checks) in std::mem::take(&mut failures) {
-                match self
-                    .excuse(attempt, failed_at.elapsed() + ran_for.min(EXCUSED_FOR) + INTERVAL)
-                {
-                    Some(excuse) => _ = reply.send(excuse),
-                    None if checks > 1 => {
-                        failures.push((attempt, failed_at, ran_for, reply, checks - 1))
-                    }
+            for (failure, checks) in std::mem::take(&mut failures) {
+                match self.excuse(&failure) {
+                    Some(excuse) => _ = failure.reply.send(excuse),
+                    None if checks > 1 => failures.push((failure, checks - 1)),
                     None => {}
                 }
             }
@@ -201,8 +198,9 @@ impl Monitor {
 
     /// Excuses a failure only if another account is known to have filled the disk. Otherwise a job that fills one disk after another
     /// would be retried for free.
-    fn excuse(&self, attempt: AttemptId, period: Duration) -> Option<String> {
-        let uid = uid_of(&self.dir.attempt(attempt).prepared().ok()?.launch);
+    fn excuse(&self, failure: &Failure) -> Option<String> {
+        let period = failure.failed_at.elapsed() + failure.ran_for.min(EXCUSED_FOR) + INTERVAL;
+        let uid = uid_of(&self.dir.attempt(failure.attempt).prepared().ok()?.launch);
         let mut full = self.watches.iter().filter(|it| it.was_full_within(period));
         let (path, other) =
             full.clone().find_map(|it| Some((it.path.display(), *it.suspects.first()?)))?;
@@ -299,6 +297,34 @@ impl Watch {
     fn is_settled(&self) -> bool {
         !self.gauge.is_low() || unix_time().abs_diff(self.since) > 3 * MIN_PAUSE
     }
+}
+
+impl Evictor {
+    fn start(dir: DataDir) -> io::Result<Self> {
+        let ((requests, inbox), mut next) = (channel::<(_, Option<_>)>(), Instant::now());
+        std::thread::Builder::new().name(String::from("disk-eviction")).spawn(move || {
+            for (is_settled, urgent) in inbox {
+                let began = Instant::now();
+                if urgent.is_some() || began >= next {
+                    staging::sweep_checkpoints(&dir);
+                    room::for_low_disk(&dir, room::limit_of(&dir, is_settled));
+                    next = after_pause(began);
+                }
+            }
+        })?;
+        Ok(Evictor(requests))
+    }
+
+    /// An urgent request skips the pause between evictions, and waits for at most [`MAX_EVICTION_WAIT`].
+    fn request(&self, is_settled: bool, is_urgent: bool) {
+        let (sender, finished) = channel();
+        let _ = self.0.send((is_settled, is_urgent.then_some(sender)));
+        let _ = finished.recv_timeout(MAX_EVICTION_WAIT);
+    }
+}
+
+fn after_pause(began: Instant) -> Instant {
+    Instant::now() + MIN_PAUSE + PAUSE_FACTOR * began.elapsed()
 }
 
 fn counters(writers: &[Writer]) -> BTreeMap<AttemptId, u64> {

@@ -40,7 +40,6 @@ use super::launch::LaunchBuilder;
 use super::metrics::Recorder;
 use super::pressure::{self, Pressure};
 use super::staging::{self, Failure, Staged, Transfers};
-use super::startup;
 use super::supervisor::{Event, Events, Supervisor};
 use crate::data::attempt_dir::{
     DataDir, Ended, Found, FoundState, Held, Intent, Launch, outcome_now,
@@ -113,7 +112,7 @@ impl Runner {
         let docker = docker::Monitor::start(config.gpus.is_real()).await;
         let termination = Termination::open(config).context("cannot listen for signals")?;
         let builder = LaunchBuilder::new(config.clone(), dir.clone(), docker).await;
-        startup::restore_limits(found);
+        cgroups::restore_limits(found);
         let run_as = config.run_as.clone();
         spawn_blocking(move || logind::warn_about_remove_ipc(&run_as)).await?;
         let transfers = Transfers::new(config, dir.clone());
@@ -383,12 +382,8 @@ impl Runner {
 
     pub async fn on_peers_checked(&mut self, attempt: AttemptId, blocked: Option<Blocked>) {
         let is_waiting = *self.attempts.stage(attempt) == Stage::Waiting;
-        match self
-            .attempts
-            .assignment(attempt)
-            .zip(blocked)
-            .map(|(it, blocked)| self.peers.react(it, blocked))
-        {
+        let blocked = self.attempts.assignment(attempt).zip(blocked);
+        match blocked.map(|(it, blocked)| self.peers.react(it, blocked)) {
             Some(Reaction::End(outcome)) if is_waiting => self.end(attempt, *outcome),
             Some(Reaction::End(_)) => {}
             Some(Reaction::Warn(text)) => {
@@ -404,11 +399,8 @@ impl Runner {
     pub async fn on_event(&mut self, event: Event) {
         match event {
             Event::Started { attempt, shim, main } => {
-                if self
-                    .attempts
-                    .assignment(attempt)
-                    .is_some_and(|it| test_pauses::are_wanted(&it.spec))
-                {
+                let assignment = self.attempts.assignment(attempt);
+                if assignment.is_some_and(|it| test_pauses::are_wanted(&it.spec)) {
                     drigs_client::spawn(test_pauses::run(self.dir().attempt(attempt), main));
                 }
                 self.attempts.set_shim(attempt, shim);
@@ -588,11 +580,8 @@ impl Runner {
                         self.send_stop(id, intent).await;
                     }
                     Action::DiagnoseGpus(exit) => {
-                        diagnosis = match self
-                            .attempts
-                            .assignment(id)
-                            .and_then(|it| self.attempts.tenant(it))
-                        {
+                        let assignment = self.attempts.assignment(id);
+                        diagnosis = match assignment.and_then(|it| self.attempts.tenant(it)) {
                             Some(tenant) => self.gpus.release(tenant, &exit),
                             None => Some(exit.to_ending()),
                         }
@@ -655,7 +644,7 @@ impl Runner {
             let (dir, record, boot_id) =
                 (self.dir().attempt(attempt), launch.clone(), self.boot_id.clone());
             let created =
-                spawn_blocking(move || dir.create_from(draft.path(), record, &boot_id)).await;
+                spawn_blocking(move || dir.create_from(&draft.path, record, &boot_id)).await;
             if let Err(error) = created.map_err(io::Error::from).flatten() {
                 let message =
                     format!("cannot write to {}: {error}", self.dir().attempts().display());
@@ -694,11 +683,8 @@ impl Runner {
             warn!(%left, "termination notice received; stopping all jobs so that they can be requeued");
             self.attempts.needs_report = true;
             for attempt in self.attempts.live().map(|(id, _)| id).collect::<Vec<_>>() {
-                self.send(
-                    attempt,
-                    lifecycle::Event::Stop(StopCause::Ordered(StopReason::Preempted)),
-                )
-                .await;
+                let cause = StopCause::Ordered(StopReason::Preempted);
+                self.send(attempt, lifecycle::Event::Stop(cause)).await;
             }
         }
     }
@@ -770,11 +756,8 @@ impl Runner {
             Verdict::End(by) => {
                 let grace = self.attempts.assignment(attempt).map(|it| it.spec.stop.grace);
                 let grace = grace.unwrap_or(Millis(0)).min(max_grace);
-                self.send(
-                    attempt,
-                    lifecycle::Event::Enforce(Intent { reason, by, notice: Millis(0), grace }),
-                )
-                .await;
+                let intent = Intent { reason, by, notice: Millis(0), grace };
+                self.send(attempt, lifecycle::Event::Enforce(intent)).await;
             }
         }
     }

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{glob, plan::Plan, user, working_dir::WorkingDir};
+use super::{glob, plan::Plan, user};
 use drigs_client::blob::{self, Entry, Sink, WalkOptions, Walked};
 use drigs_core::model::{Collect as _, EndReason, Ending};
 
@@ -25,7 +25,7 @@ struct LinkCheck<'a> {
 /// Adds the artifacts of `plan` to `sink`. Gives the calling thread the rights of the job's user.
 pub fn read(plan: Plan, sink: &mut dyn Sink) -> blob::Result<Walked> {
     user::switch_thread(plan.account.as_ref())?;
-    let dir = WorkingDir::open(&plan.working_dir.unwrap_or_default(), plan.alias)?;
+    let dir = user::WorkingDir::open(&plan.working_dir.unwrap_or_default(), plan.alias)?;
     let mut paths = Vec::new();
     for pattern in &plan.artifacts {
         paths.extend(glob::expand(dir.root(), Path::new(pattern))?);

@@ -49,7 +49,7 @@ pub struct Client {
     pub connection: watch::Receiver<Option<Arc<Connection>>>,
     /// How long a failing call to the controllers is retried while the worker stays connected to the same leader. While there is no
     /// leader, calls wait without a time limit, because a failure could not be reported anyway.
-    pub retry_for: watch::Receiver<Duration>,
+    pub retry_for: watch::Sender<Duration>,
     /// The bytes of chunks that were sent or received.
     pub transferred: Arc<AtomicU64>,
     /// Each read of an attempt on this worker holds a receiver. Preparations read only while there is none.

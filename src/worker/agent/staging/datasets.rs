@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File, TryLockError},
-    io,
+    io::{self, Read, Write as _},
     os::unix::fs::chown,
     path::Path,
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -13,17 +13,17 @@ use tokio::sync::watch;
 
 use super::{
     client::Client,
-    fills::Fills,
-    space::{Limited, Shortfall},
+    fills::{Fill, Fills},
+    space::Shortfall,
     user::{self, io_error},
 };
 use crate::data::attempt_dir::{create_owned_dir, remove_tree};
 use crate::data::cache;
 use crate::data::datasets::{self, FILL_LOCK};
 use crate::data::settings::setup::Entry;
-use crate::system::account::Account;
+use crate::system::{account::Account, space::Allowance};
 use drigs_client::{
-    blob::{self, Dir, Extractor, Limits, Tree},
+    blob::{self, Dir, Extractor, Kind, Limits, Sink, Tree},
     spawn_blocking,
 };
 use drigs_core::model::{Bytes, TreeRef};
@@ -127,4 +127,21 @@ pub fn link(working_dir: &Dir, name: &str, target: &Path) -> blob::Result<()> {
         Err(_) => Ok(()),
     };
     removed.and_then(|()| parent.symlink_contents(target, last)).map_err(io_error("create", name))
+}
+
+/// Extracts with the worker's own rights, within an [`Allowance`].
+/// Records its progress in the [`Fill`].
+struct Limited<'a>(&'a mut Extractor, &'a Fill);
+
+impl Sink for Limited<'_> {
+    fn add(&mut self, entry: &blob::Entry, contents: &mut dyn Read) -> blob::Result<()> {
+        let Kind::File { .. } = entry.kind else { return self.0.add(entry, contents) };
+        let (mut file, mut allowance) = (self.0.create_file(entry)?, Allowance::default());
+        blob::copy_contents(entry, contents, &mut |data| {
+            self.1.advance(data.len() as u64);
+            let written =
+                allowance.take(&file, data.len() as u64).and_then(|()| file.write_all(data));
+            written.map_err(|error| blob::Error::writing(&entry.path, error))
+        })
+    }
 }

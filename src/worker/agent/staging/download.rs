@@ -13,6 +13,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use futures::TryStreamExt as _;
 use tokio::{sync::oneshot, task::JoinHandle};
 
 use super::{
@@ -24,7 +25,6 @@ use super::{
     large_files,
     merge::{Merge, MergeRules},
     plan::{Directories, PLAN_FILE, Plan, moves_data, needs_secrets},
-    read_ahead,
     space::Shortfall,
     user::{self, io_error},
 };
@@ -32,7 +32,7 @@ use crate::data::attempt_dir::{self, AttemptDir, CHECKPOINTS, DataDir, create_pr
 use crate::data::secrets::SecretEnv;
 use crate::data::settings::steps;
 use crate::data::{self, room};
-use crate::system::account::Account;
+use crate::system::{account::Account, space::Space};
 use drigs_client::api::{ErrorKind, blob::ChunkStore};
 use drigs_client::blob::{self, Dir, Extractor, Limits, Tree};
 use drigs_client::{
@@ -40,7 +40,7 @@ use drigs_client::{
     spawn_blocking,
 };
 use drigs_core::model::{
-    Assignment, AttemptId, Bytes, DatasetSource, Downloads, InputTree, TreeRef, UserName,
+    Assignment, AttemptId, Bytes, DatasetSource, Downloads, InputTree, JobSpec, TreeRef, UserName,
     submit_context::SUBMIT_DIR,
 };
 
@@ -68,7 +68,7 @@ pub struct Staged {
 /// A temporary directory for downloads, which becomes the attempt's directory when the job starts. Dropping it removes the
 /// directory, unless that has been moved.
 pub struct Draft {
-    path: PathBuf,
+    pub path: PathBuf,
     target: AttemptDir,
     account: Option<Account>,
     shortfall: Arc<Shortfall>,
@@ -129,9 +129,9 @@ impl Download {
         let (dir, spec, cache) =
             (self.dir.clone(), self.assignment.spec.clone(), self.cache.clone());
         let (has_room, capacity) =
-            spawn_blocking(move || (read_ahead::has_room(&dir, &spec), cache.capacity())).await?;
+            spawn_blocking(move || (leaves_room(&dir, &spec), cache.capacity())).await?;
         anyhow::ensure!(has_room, "the disk has too little spare space");
-        read_ahead::read(&self.store(owner), &self.assignment.read_ahead, capacity / 2).await?;
+        read_ahead(&self.store(owner), &self.assignment.read_ahead, capacity / 2).await?;
         self.stage_and_measure(owner).await.0
     }
 
@@ -143,7 +143,7 @@ impl Download {
     ) -> (anyhow::Result<Staged>, Option<Bytes>) {
         let (shortfall, mut removal) = (Arc::new(Shortfall::default()), None);
         let result = self.stage(owner, &shortfall, &mut removal).await;
-        if !lacks_space(&result) {
+        if !result.as_ref().err().and_then(io_cause).is_some_and(is_disk_full) {
             return (result, None);
         }
         if let Some(removal) = removal {
@@ -198,11 +198,11 @@ impl Download {
         let path = self.dir.staging().join(format!("{attempt}-{:x}", rand::random::<u64>()));
         let (draft, task) = Draft::new(path, target, account.cloned(), shortfall.clone());
         *removal = Some(task);
+        let unwritable = || format!("cannot write to {}", self.dir.root().display());
         let saved = plan.clone();
         let created =
             spawn_blocking(move || draft.create(&saved).map(|()| Arc::new(draft))).await?;
-        let draft =
-            created.with_context(|| format!("cannot write to {}", self.dir.root().display()))?;
+        let draft = created.with_context(unwritable)?;
 
         let (dialer, wanted) = match spec.batch().steps {
             Some(_) => {
@@ -215,8 +215,7 @@ impl Download {
         let secrets = secrets.with_context(|| format!("cannot fetch the job's {wanted}"))?;
         if let Some(packed) = spec.files.as_ref().and_then(|files| files.packed.clone()) {
             let draft = draft.clone();
-            let unpacked =
-                blob::on_thread(move || unpack(&packed, &draft.enter(&draft.target.files())?));
+            let unpacked = blob::on_thread(move || unpack(&packed, &draft.enter_files()?));
             unpacked.await.context("cannot unpack the job's files")?;
         }
         if let Some(files) = remote.files {
@@ -230,13 +229,8 @@ impl Download {
                 let results_file =
                     data::results::path(&draft.target, spec.uses_container() || account.is_some());
                 if let Some(own) = snapshots.first() {
-                    let restored = Box::pin(self.restore_outputs(
-                        self.store(owner),
-                        *own,
-                        &plan,
-                        &draft,
-                        &results_file,
-                    ));
+                    let restored =
+                        Box::pin(self.restore_outputs(owner, *own, &plan, &draft, &results_file));
                     let context = "cannot restore the artifacts and results of the earlier attempt";
                     match restored.await.map_err(|error| explain_denial(error, &plan)) {
                         // The job can still resume from its checkpoint.
@@ -255,8 +249,7 @@ impl Download {
                 );
                 let draft = draft.clone();
                 let written = spawn_blocking(move || setup.write(&draft.path)).await?;
-                written
-                    .with_context(|| format!("cannot write to {}", self.dir.root().display()))?;
+                written.with_context(unwritable)?;
             }
         }
         let dataset_locks = self.fetch_datasets(&draft).await?;
@@ -275,18 +268,19 @@ impl Download {
 
     async fn restore_outputs(
         &self,
-        store: Arc<dyn ChunkStore>,
+        owner: Option<&str>,
         snapshot: TreeRef,
         plan: &Plan,
         draft: &Arc<Draft>,
         results_file: &Path,
     ) -> blob::Result<()> {
+        let store = self.store(owner);
         let dirs = [plan.working_dir.clone(), results_file.parent().map(Path::to_owned)];
         for (output, path) in Output::ALL.into_iter().zip(dirs) {
             let (draft, Some(path)) = (draft.clone(), path) else { continue };
             let own = path.strip_prefix(draft.target.path()).map(|it| draft.path.join(it)).ok();
             let is_new = own.is_some();
-            let enter = move || {
+            let enter = Arc::new(move || {
                 if let Some(own) =
                     own.as_ref().filter(|_| draft.account.is_some() && output == Output::Results)
                 {
@@ -296,16 +290,8 @@ impl Download {
                         .map_err(io_error("create", own))?;
                 }
                 draft.enter(&path)
-            };
-            checkpoint::restore_outputs(
-                &store,
-                snapshot,
-                plan.node,
-                output,
-                Arc::new(enter),
-                is_new,
-            )
-            .await?;
+            });
+            checkpoint::restore_outputs(&store, snapshot, plan.node, output, enter, is_new).await?;
         }
         Ok(())
     }
@@ -319,7 +305,7 @@ impl Download {
     ) -> blob::Result<()> {
         let (tree, draft) = (Tree::open(&self.store(owner), files.root).await?, draft.clone());
         let open = move || {
-            let dir = draft.enter(&draft.target.files())?;
+            let dir = draft.enter_files()?;
             draft.shortfall.ensure_space(&dir, files.size)?;
             Extractor::new(&dir, Limits::with_size(files.size.0))
         };
@@ -385,8 +371,7 @@ impl Download {
             }
             if let Some(name) = used.link().map(str::to_owned) {
                 let (draft, target) = (draft.clone(), data::datasets::path(&self.dir, dataset));
-                let link =
-                    move || datasets::link(&draft.enter(&draft.target.files())?, &name, &target);
+                let link = move || datasets::link(&draft.enter_files()?, &name, &target);
                 blob::on_thread(link).await.with_context(failed)?;
             }
         }
@@ -429,10 +414,6 @@ impl Draft {
         (Draft { path, target, account, shortfall, _in_use }, removal)
     }
 
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
     fn create(&self, plan: &Plan) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
         self.shortfall.set_own_disk(&self.path)?;
@@ -453,7 +434,7 @@ impl Draft {
                 chown(&dir, Some(account.uid), Some(account.gid))?;
                 // The job must traverse the attempt's directory, `attempts/` and the data directory.
                 let parents = self.target.path().ancestors().skip(1).take(2);
-                parents.chain([self.path()]).try_for_each(attempt_dir::allow_traversal)?;
+                parents.chain([&*self.path]).try_for_each(attempt_dir::allow_traversal)?;
             }
         }
         Ok(())
@@ -472,6 +453,10 @@ impl Draft {
         })
     }
 
+    fn enter_files(&self) -> blob::Result<Dir> {
+        self.enter(&self.target.files())
+    }
+
     /// Opens a directory to download into, after switching the calling thread to the job's Unix user.
     ///
     /// `path` is where the job will find the directory. The attempt's own directory does not exist until the download ends, so a
@@ -485,6 +470,36 @@ impl Draft {
             Err(_) => user::open_dir(path).inspect(|it| self.shortfall.set_destination(Some(it))),
         }
     }
+}
+
+/// Whether the job's files and missing datasets leave half of the spare disk space to the running jobs. Blocks.
+fn leaves_room(dir: &DataDir, spec: &JobSpec) -> bool {
+    let all = spec.project().datasets.iter().flat_map(|it| &it.resolved);
+    let missing = all
+        .filter(|it| data::datasets::entry(dir, it).is_some_and(|it| it.completed_at().is_none()));
+    let trees = missing.filter_map(|it| it.tree()).chain(spec.remote().files);
+    trees.map(|it| it.size.0).sum::<u64>() < Space::spare_bytes(dir.root()) / 2
+}
+
+/// Reads up to `limit` bytes of `trees` through the cache `store`. More would evict the first, which the job reads first.
+async fn read_ahead(
+    store: &Arc<dyn ChunkStore>,
+    trees: &[InputTree],
+    mut limit: u64,
+) -> blob::Result<()> {
+    for InputTree { tree, path, .. } in trees {
+        let tree = Tree::open(store, tree.root).await?;
+        let range = match tree.select(Path::new(path.as_deref().unwrap_or_default())).await {
+            // Another node of the job may have stored the path.
+            Err(blob::Error::NotFound(_)) => continue,
+            selected => selected?.range,
+        };
+        let length = limit.min(range.end - range.start);
+        limit -= length;
+        let mut pieces = tree.read(range.start..range.start + length);
+        while pieces.try_next().await?.is_some() {}
+    }
+    Ok(())
 }
 
 /// Downloads the artifacts of an earlier task into the working directory of a job that uses them as input. `nodes` lists that
@@ -576,10 +591,6 @@ fn unpack(packed: &[u8], dir: &Dir) -> blob::Result<()> {
 /// Whether `error` means that the disk is full. An exceeded user quota does not count.
 fn is_disk_full(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::StorageFull
-}
-
-fn lacks_space(result: &anyhow::Result<Staged>) -> bool {
-    result.as_ref().is_err_and(|error| io_cause(error).is_some_and(is_disk_full))
 }
 
 fn io_cause(error: &anyhow::Error) -> Option<&io::Error> {

@@ -6,8 +6,7 @@ use tokio_util::io::SyncIoBridge;
 
 use super::{
     plan::Plan,
-    user::{self, io_error},
-    working_dir::WorkingDir,
+    user::{self, WorkingDir, io_error},
 };
 use crate::data::attempt_dir::DataDir;
 use crate::system::{account::Account, env::JOB_USER};

@@ -39,9 +39,9 @@ struct Slot {
     is_cached: bool,
 }
 
-struct Sharing<'a> {
-    slots: &'a mut BTreeMap<u64, Slot>,
-    extractor: &'a mut Extractor,
+struct Sharing {
+    slots: BTreeMap<u64, Slot>,
+    extractor: Extractor,
     offset: u64,
 }
 
@@ -56,17 +56,13 @@ pub async fn extract(
         None => LargeFiles::default(),
     };
     // The drafts can be renamed or removed only with the worker's rights, so the thread does not own them.
-    let LargeFiles { mut slots, drafts } = files;
+    let LargeFiles { slots, drafts } = files;
     let range = |(offset, slot): (&u64, &Slot)| slot.is_cached.then(|| *offset..offset + slot.size);
     let cached = slots.iter().filter_map(range).collect();
     let write = move |download: blob::Download| {
-        let mut extractor = open()?;
-        download.copy_to(&mut Sharing {
-            slots: &mut slots,
-            extractor: &mut extractor,
-            offset: 0,
-        })?;
-        extractor.finish()
+        let mut sharing = Sharing { slots, extractor: open()?, offset: 0 };
+        download.copy_to(&mut sharing)?;
+        sharing.extractor.finish()
     };
     let result = tree.download_except(cached, write).await;
     if let Some(cache) = cache.filter(|_| !drafts.is_empty()).map(|(cache, _)| cache.clone()) {
@@ -110,7 +106,7 @@ impl LargeFiles {
     }
 }
 
-impl Sink for Sharing<'_> {
+impl Sink for Sharing {
     /// `io::copy` uses `copy_file_range`. That makes a reflink, and copies the bytes if the file system declines, as ZFS does for new
     /// data.
     fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> blob::Result<()> {

@@ -16,13 +16,10 @@ mod log;
 mod merge;
 pub mod path_check;
 mod plan;
-mod read_ahead;
 mod space;
-mod store_waits;
 mod transfers;
 mod upload;
 pub mod user;
-mod working_dir;
 
 pub use self::{
     cache::Cache,

@@ -10,6 +10,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::glob;
+use crate::agent::driver::path_text;
 use crate::data::attempt_dir::{AttemptDir, CHECKPOINTS};
 use crate::data::settings::checkpoints::Checkpoints;
 use crate::system::account::Account;
@@ -136,15 +137,15 @@ impl Plan {
                 if host != private {
                     let files = format!("{CONTAINER_ROOT}/files");
                     plan.alias = Some(PathBuf::from(&files));
-                    directories.volumes.insert(text(&dir.files()), files);
+                    directories.volumes.insert(path_text(&dir.files()), files);
                 }
                 seen = Path::new(CONTAINER_ROOT).join(below);
             }
             // Docker follows links as root, so never mount a path that the job's files can replace.
             if container.is_some() && host == private {
-                directories.volumes.insert(text(&private), text(&seen));
+                directories.volumes.insert(path_text(&private), path_text(&seen));
             }
-            directories.checkpoint_dir = Some(text(&seen));
+            directories.checkpoint_dir = Some(path_text(&seen));
             plan.checkpoint_dir = Some(host);
         }
         Ok((plan, directories))
@@ -174,10 +175,6 @@ pub fn host_path(path: &Path, volumes: &BTreeMap<String, String>) -> Option<Path
     });
     let (source, rest) = covering.min_by_key(|(_, rest)| rest.components().count())?;
     source.is_absolute().then(|| source.join(rest))
-}
-
-fn text(path: &Path) -> String {
-    path.to_string_lossy().into_owned()
 }
 
 #[cfg(test)]

@@ -1,16 +1,11 @@
 //! Keeps a download within the free space, and tells whether deleting files in the worker's data directory can help it.
 
-use std::{
-    io::{self, Read, Write as _},
-    path::Path,
-};
+use std::{io, path::Path};
 
 use parking_lot::Mutex;
 use rustix::fs::{Dev, fstat, fstatvfs, stat};
 
-use super::fills::Fill;
-use crate::system::space::Allowance;
-use drigs_client::blob::{self, Dir, Entry, Extractor, Kind, Sink, copy_contents};
+use drigs_client::blob::{self, Dir};
 use drigs_core::model::Bytes;
 
 /// Records where a download is writing, and how much space it lacked there.
@@ -22,23 +17,6 @@ struct Progress {
     own_disk: Option<Dev>,
     is_elsewhere: bool,
     missing: Bytes,
-}
-
-/// Extracts with the worker's own rights, within an [`Allowance`].
-/// Records its progress in the [`Fill`].
-pub struct Limited<'a>(pub &'a mut Extractor, pub &'a Fill);
-
-impl Sink for Limited<'_> {
-    fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> blob::Result<()> {
-        let Kind::File { .. } = entry.kind else { return self.0.add(entry, contents) };
-        let (mut file, mut allowance) = (self.0.create_file(entry)?, Allowance::default());
-        copy_contents(entry, contents, &mut |data| {
-            self.1.advance(data.len() as u64);
-            let written =
-                allowance.take(&file, data.len() as u64).and_then(|()| file.write_all(data));
-            written.map_err(|error| super::user::io_error("write", &entry.path)(error))
-        })
-    }
 }
 
 impl Shortfall {

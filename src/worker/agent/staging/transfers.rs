@@ -3,10 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File},
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::{Arc, Weak, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
@@ -25,8 +22,7 @@ use super::{
     fills::Fills,
     log,
     plan::Plan,
-    store_waits::RoomWaits,
-    upload::{UPLOADED, Upload},
+    upload::{RoomWaits, UPLOADED, Upload},
 };
 use crate::agent::config::Config;
 use crate::data::attempt_dir::{DataDir, KEEP, create_private, remove_tree};
@@ -84,28 +80,14 @@ pub enum Event {
 /// The handles of an attempt's background task.
 struct Transfer {
     task: AbortHandle,
-    transferred: Arc<AtomicU64>,
-    retry_for: watch::Sender<Duration>,
+    /// Shares its progress and retry period with the task's client.
+    client: Client,
     staged: Option<Box<Staged>>,
     /// Tells an upload that its job has exited.
     exit: Option<oneshot::Sender<(Ending, bool)>>,
     has_results: bool,
-    _dataset_locks: Vec<File>,
-}
-
-impl Transfer {
-    fn new(task: AbortHandle, client: &Client, retry_for: watch::Sender<Duration>) -> Transfer {
-        let transferred = client.transferred.clone();
-        Transfer {
-            task,
-            transferred,
-            retry_for,
-            staged: None,
-            exit: None,
-            has_results: false,
-            _dataset_locks: Vec::new(),
-        }
-    }
+    /// Holds the job's datasets.
+    _locks: Vec<File>,
 }
 
 impl Transfers {
@@ -150,18 +132,15 @@ impl Transfers {
         self.turns.retain(|_, turn| turn.strong_count() > 0);
         let turn = self.turns.get(&attempt.task.job).and_then(Weak::upgrade).unwrap_or_default();
         self.turns.insert(attempt.task.job, Arc::downgrade(&turn));
-        let (dir, cache, fills) = (self.dir.clone(), self.cache.clone(), self.fills.clone());
-        let (retry_for, checkpoint_budget) =
-            (watch::Sender::new(DOWNLOAD_RETRY), self.checkpoint_budget);
-        let client = self.client(attempt, retry_for.subscribe());
+        let client = self.client(attempt, DOWNLOAD_RETRY);
         let download = Download {
             assignment,
             account,
-            dir,
+            dir: self.dir.clone(),
             client: client.clone(),
-            cache,
-            fills,
-            checkpoint_budget,
+            cache: self.cache.clone(),
+            fills: self.fills.clone(),
+            checkpoint_budget: self.checkpoint_budget,
         };
         let download = Box::pin(download.run());
         let task = self.tasks.spawn(async move {
@@ -174,7 +153,9 @@ impl Transfers {
                 Err(failure) => (attempt, Event::DownloadFailed(failure), None),
             })
         });
-        self.active.insert(attempt, Transfer::new(task, &client, retry_for));
+        let transfer =
+            Transfer { task, client, staged: None, exit: None, has_results: false, _locks: vec![] };
+        self.active.insert(attempt, transfer);
     }
 
     /// Returns the finished download of an attempt, if it needed one.
@@ -183,12 +164,11 @@ impl Transfers {
     }
 
     /// Begins the uploads of an attempt that is starting. `has_results` says that it has artifacts or checkpoints.
-    pub fn watch(&mut self, attempt: AttemptId, has_results: bool, dataset_locks: Vec<File>) {
+    pub fn watch(&mut self, attempt: AttemptId, has_results: bool, locks: Vec<File>) {
         if attempt.is_preparation() {
             return;
         }
-        let retry_for = watch::Sender::new(UPLOAD_RETRY);
-        let client = self.client(attempt, retry_for.subscribe());
+        let client = self.client(attempt, UPLOAD_RETRY);
         let upload = Upload {
             data_dir: self.dir.clone(),
             client: client.clone(),
@@ -204,20 +184,16 @@ impl Transfers {
             outcome.metrics.get_or_insert_default().upload = wall_clock().since(outcome.at);
             Some((attempt, Event::Uploaded(outcome), None))
         });
-        let transfer = Transfer::new(task, &client, retry_for);
         let transfer =
-            Transfer { exit: Some(exit), has_results, _dataset_locks: dataset_locks, ..transfer };
+            Transfer { task, client, staged: None, exit: Some(exit), has_results, _locks: locks };
         self.active.insert(attempt, transfer);
     }
 
     /// Resumes the uploads of an attempt that was started before the worker daemon restarted.
     pub fn adopt(&mut self, attempt: AttemptId) {
         let plan = Plan::read(&self.dir.attempt(attempt));
-        self.watch(
-            attempt,
-            plan.map_or(true, |plan| plan.is_some_and(|it| it.has_results())),
-            Vec::new(),
-        );
+        let has_results = plan.map_or(true, |plan| plan.is_some_and(|it| it.has_results()));
+        self.watch(attempt, has_results, Vec::new());
     }
 
     /// Cancels an attempt's uploads, or gives up on them, as after a reboot. Keeps its files if its artifacts are not stored. Returns the
@@ -265,7 +241,9 @@ impl Transfers {
 
     /// Shortens the time for which an attempt's final uploads are retried. Used when the attempt is cancelled or preempted.
     pub fn shorten_retries(&self, attempt: AttemptId) {
-        self.active.get(&attempt).inspect(|it| _ = it.retry_for.send_replace(STOPPING_RETRY));
+        if let Some(transfer) = self.active.get(&attempt) {
+            transfer.client.retry_for.send_replace(STOPPING_RETRY);
+        }
     }
 
     /// Begins the last uploads of an attempt that has exited; [`Event::Uploaded`] follows. If there is nothing to upload, returns
@@ -289,7 +267,7 @@ impl Transfers {
             self.locate_files(attempt, &mut outcome);
             return Some(outcome);
         }
-        transfer.transferred.store(0, Relaxed);
+        transfer.client.transferred.store(0, Relaxed);
         if !transfer.has_results {
             let _ = self.captured.0.send(attempt);
         }
@@ -309,7 +287,7 @@ impl Transfers {
 
     /// Returns the size of the attempt's download or last upload so far.
     pub fn transferred(&self, attempt: AttemptId) -> Bytes {
-        Bytes(self.active.get(&attempt).map_or(0, |it| it.transferred.load(Relaxed)))
+        Bytes(self.active.get(&attempt).map_or(0, |it| it.client.transferred.load(Relaxed)))
     }
 
     /// Waits for the next event. Cancel safe.
@@ -340,13 +318,13 @@ impl Transfers {
         }
     }
 
-    fn client(&self, attempt: AttemptId, retry_for: watch::Receiver<Duration>) -> Client {
+    fn client(&self, attempt: AttemptId, retry_for: Duration) -> Client {
         Client {
             attempt,
             dataset: None,
             fallback: None,
             connection: self.connection.subscribe(),
-            retry_for,
+            retry_for: watch::Sender::new(retry_for),
             transferred: Arc::default(),
             reads: self.reads.clone(),
             keep_in: None,

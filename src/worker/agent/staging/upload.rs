@@ -1,7 +1,10 @@
 //! Uploads an attempt's output and checkpoints while it runs, and its artifacts after it has exited.
 
-use std::{fs, sync::Arc};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
+use std::{collections::BTreeMap, fs};
 
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
@@ -12,7 +15,6 @@ use super::{
     client::Client,
     log,
     plan::Plan,
-    store_waits::RoomWaits,
 };
 use crate::data::attempt_dir::{AttemptDir, DataDir, KEEP, create_private};
 use crate::system::env::JOB_USER;
@@ -43,6 +45,32 @@ pub struct Upload {
     pub captured: mpsc::UnboundedSender<AttemptId>,
 }
 
+/// The attempts whose artifacts wait for room in the store.
+#[derive(Default)]
+pub struct RoomWaits {
+    is_enabled: AtomicBool,
+    reasons: Mutex<BTreeMap<AttemptId, Weak<str>>>,
+}
+
+impl RoomWaits {
+    pub fn enable(&self, is_enabled: bool) {
+        self.is_enabled.store(is_enabled, Relaxed);
+    }
+
+    /// Lists the attempt until the returned value is dropped.
+    fn begin(&self, attempt: AttemptId, reason: &str) -> Arc<str> {
+        let reason = Arc::from(reason);
+        self.reasons.lock().insert(attempt, Arc::downgrade(&reason));
+        reason
+    }
+
+    pub fn current(&self) -> Vec<(AttemptId, Arc<str>)> {
+        let mut reasons = self.reasons.lock();
+        reasons.retain(|_, it| it.strong_count() > 0);
+        reasons.iter().filter_map(|(attempt, it)| Some((*attempt, it.upgrade()?))).collect()
+    }
+}
+
 impl Upload {
     /// Uploads an attempt's output and checkpoints while the job runs, and does the final uploads after it exits.
     ///
@@ -70,13 +98,8 @@ impl Upload {
         let mut log = log::Uploader::new(self.client.clone(), dir.clone(), self.budget.clone());
         let (owner, has_gpus) = prepared.unwrap_or_default();
         self.client.keep_in = owner.map(|it| (self.cache.clone(), it));
-        let mut checkpoints = checkpoint::Uploader::new(
-            self.client.clone(),
-            plan.clone(),
-            self.data_dir.clone(),
-            started,
-        )
-        .await;
+        let mut checkpoints =
+            checkpoint::Uploader::new(&self.client, plan.clone(), &self.data_dir, started).await;
         let sync = async {
             if let Some(checkpoints) = &mut checkpoints {
                 Box::pin(checkpoints.run()).await;
@@ -159,8 +182,9 @@ impl Upload {
         if plan.artifacts.is_empty() || dir.path().join(UPLOADED).exists() {
             return Vec::new();
         }
+        let has_succeeded = outcome.reason == EndReason::Success;
         let mut first_try = None;
-        if let Some(checkpoints) = checkpoints.filter(|_| outcome.reason == EndReason::Success) {
+        if let Some(checkpoints) = checkpoints.filter(|_| has_succeeded) {
             match self.store_artifacts(&plan).await {
                 // The snapshot's copy of the artifacts also counts towards the limits. If it stays, the next try reports the refusal.
                 Err(blob::Error::Store(error))
@@ -173,13 +197,13 @@ impl Upload {
         }
         let result = match first_try {
             Some(result) => result,
-            None if outcome.reason == EndReason::Success && self.room.is_enabled() => {
+            None if has_succeeded && self.room.is_enabled.load(Relaxed) => {
                 self.store_when_room(dir, &plan).await
             }
             None => self.store_artifacts(&plan).await,
         };
         // Usually only the first node of a gang writes results, and a job that did not succeed may not have got that far.
-        let expects_all = plan.node == 0 && outcome.reason == EndReason::Success;
+        let expects_all = plan.node == 0 && has_succeeded;
         let (problem, notes) = match result {
             Ok(walked) => (artifacts::describe_omissions(&walked, expects_all), walked.skipped),
             Err(error) => (Some(format!("cannot upload the artifacts: {error}")), Vec::new()),

@@ -1,7 +1,8 @@
 //! Accesses a job's files with the rights of the job's user. On Linux, credentials belong to a thread, so such work runs on a
 //! thread of its own that exits afterwards.
 
-use std::{fs::File, io, path::Path};
+use std::path::{Path, PathBuf};
+use std::{fs::File, io};
 
 use rustix::{
     fs::{CWD, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, fstatfs, open, openat2},
@@ -11,7 +12,27 @@ use rustix::{
 };
 
 use crate::system::account::Account;
-use drigs_client::blob::{self, Dir};
+use drigs_client::blob::{self, Dir, Root};
+
+/// A job's working directory, opened to read its results. Owns what a [`Root`] borrows.
+pub struct WorkingDir {
+    pub dir: Dir,
+    pub names: Vec<PathBuf>,
+}
+
+impl WorkingDir {
+    /// Opens the host directory `path`, which the job also knows as `alias`. Call it as the job's user.
+    pub fn open(path: &Path, alias: Option<PathBuf>) -> blob::Result<WorkingDir> {
+        let dir = open_dir(path)?;
+        // `$PWD` has the first name, and `getcwd` returns the second.
+        let names = [Some(path.to_owned()), path.canonicalize().ok(), alias];
+        Ok(WorkingDir { dir, names: names.into_iter().flatten().collect() })
+    }
+
+    pub fn root(&self) -> Root<'_> {
+        Root { dir: &self.dir, names: &self.names }
+    }
+}
 
 /// Runs blocking `work` on a new thread with the rights of `account`.
 pub async fn run<T: Send + 'static>(

@@ -150,7 +150,7 @@ impl Supervisor {
     pub async fn stop(&self, attempt: AttemptId, intent: Intent) -> Result<(), Error> {
         let (dir, boot_id) = (self.dir.clone(), self.boot_id.clone());
         blocking(move || Ok(stop(&dir, &boot_id, attempt, &intent))).await??;
-        self.command(Command::Poll(attempt)).await
+        send(&self.commands, Command::Poll(attempt)).await
     }
 
     /// Signals an attempt's main process group, for example to request a checkpoint.
@@ -159,8 +159,15 @@ impl Supervisor {
     /// The attempt is not running, or the signal number is invalid.
     pub async fn signal(&self, attempt: AttemptId, signal: i32) -> Result<(), Error> {
         let known = Signal::from_named_raw(signal).ok_or(Error::NoSignal(signal))?;
-        let (dir, boot_id) = (self.dir.clone(), self.boot_id.clone());
-        blocking(move || Ok(signal_group(&dir, &boot_id, attempt, known))).await?
+        let (dir, boot_id) = (self.dir.attempt(attempt), self.boot_id.clone());
+        let signal_group = move || -> Result<(), Error> {
+            let Status::Running { main: Some(main), .. } = dir.status(&boot_id)? else {
+                return Err(Error::NotRunning(attempt));
+            };
+            let mut group = Stat::read_all().into_iter().filter(|stat| stat.group == main.pid);
+            Ok(group.try_for_each(|stat| stat.process.signal(known))?)
+        };
+        blocking(move || Ok(signal_group())).await?
     }
 
     /// Moves the directories of attempts to `finished/` and stops tracking them. Call it once the controllers have recorded their
@@ -187,10 +194,6 @@ impl Supervisor {
         drop(commands);
         // The only possible error is a panic, which has already been printed.
         let _ = watcher.await;
-    }
-
-    async fn command(&self, command: Command) -> Result<(), Error> {
-        send(&self.commands, command).await
     }
 }
 
@@ -275,21 +278,6 @@ fn stop(dir: &DataDir, boot_id: &str, attempt: AttemptId, intent: &Intent) -> Re
         | Status::Rebooted
         | Status::Ended(_) => Ok(()),
     }
-}
-
-fn signal_group(
-    dir: &DataDir,
-    boot_id: &str,
-    attempt: AttemptId,
-    signal: Signal,
-) -> Result<(), Error> {
-    let Status::Running { main: Some(main), .. } = dir.attempt(attempt).status(boot_id)? else {
-        return Err(Error::NotRunning(attempt));
-    };
-    for stat in Stat::read_all().into_iter().filter(|stat| stat.group == main.pid) {
-        stat.process.signal(signal)?;
-    }
-    Ok(())
 }
 
 async fn blocking<T: Send + 'static>(

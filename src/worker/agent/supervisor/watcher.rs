@@ -97,7 +97,7 @@ pub struct Watcher {
     cleanups: JoinSet<(AttemptId, io::Result<Exit>)>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Watched {
     launch: LaunchState,
     /// The job's secrets, kept in memory until its shim has been forked and has received them.
@@ -108,8 +108,9 @@ struct Watched {
 }
 
 /// Progress in killing an attempt's leftover processes and recording its result, after its shim died.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 enum Cleanup {
+    #[default]
     None,
     Running {
         backoff: Duration,
@@ -121,11 +122,12 @@ enum Cleanup {
     },
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 enum LaunchState {
+    #[default]
     Pending,
     Requested,
-    Forked { at: Instant },
+    Forked(Instant),
 }
 
 impl Watcher {
@@ -136,7 +138,8 @@ impl Watcher {
         events: mpsc::UnboundedSender<Event>,
         live: Vec<AttemptId>,
     ) -> Self {
-        let found = |attempt| (attempt, Watched::new(LaunchState::Forked { at: Instant::now() }));
+        let launch = LaunchState::Forked(Instant::now());
+        let found = |attempt| (attempt, Watched { launch, ..Watched::default() });
         Watcher {
             dir,
             boot_id,
@@ -187,7 +190,7 @@ impl Watcher {
                 }
                 for (attempt, secrets) in pending {
                     if let Entry::Vacant(entry) = self.attempts.entry(attempt) {
-                        entry.insert(Watched { secrets, ..Watched::new(LaunchState::Pending) });
+                        entry.insert(Watched { secrets, ..Watched::default() });
                         self.pending.push_back(attempt);
                     }
                 }
@@ -220,7 +223,7 @@ impl Watcher {
         for attempt in std::mem::take(&mut self.pending) {
             if let Some(watched) = self.attempts.get_mut(&attempt) {
                 // If the start cannot be cancelled now, that is retried after `CLAIM_TIMEOUT`.
-                watched.launch = LaunchState::Forked { at: Instant::now() };
+                watched.launch = LaunchState::Forked(Instant::now());
             }
             self.fail_start(attempt, format!("cannot start the launcher: {error}")).await;
         }
@@ -292,7 +295,7 @@ impl Watcher {
         self.launcher_failures = 0;
         if let Some(watched) = self.attempts.get_mut(&reply.attempt) {
             watched.secrets = None;
-            watched.launch = LaunchState::Forked { at: Instant::now() };
+            watched.launch = LaunchState::Forked(Instant::now());
         }
         if let Err(error) = reply.shim {
             let message = format!("cannot fork the job's supervising process (shim): {error}");
@@ -370,7 +373,8 @@ impl Watcher {
                 self.cleanups.spawn_blocking(move || (attempt, cleanup(&dir, main)));
             }
             Status::Unclaimed => {
-                if watched.is_overdue() {
+                if matches!(watched.launch, LaunchState::Forked(at) if at.elapsed() > CLAIM_TIMEOUT)
+                {
                     let message = "the supervising process (shim) exited before starting the job (see launcher.log)";
                     self.fail_start(attempt, message.to_owned()).await;
                 }
@@ -432,25 +436,6 @@ impl Watcher {
     /// down.
     fn emit(&self, event: Event) {
         let _ = self.events.send(event);
-    }
-}
-
-impl Watched {
-    fn new(launch: LaunchState) -> Self {
-        Watched {
-            launch,
-            secrets: None,
-            start_reported: false,
-            unpausable_reported: false,
-            cleanup: Cleanup::None,
-        }
-    }
-
-    fn is_overdue(&self) -> bool {
-        match self.launch {
-            LaunchState::Pending | LaunchState::Requested => false,
-            LaunchState::Forked { at } => at.elapsed() > CLAIM_TIMEOUT,
-        }
     }
 }
 

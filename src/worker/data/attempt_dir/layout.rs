@@ -210,7 +210,7 @@ impl AsRef<Path> for SocketPath {
 }
 
 impl AttemptDir {
-    pub(super) fn at(path: PathBuf) -> Self {
+    pub(crate) fn at(path: PathBuf) -> Self {
         AttemptDir { path }
     }
 
@@ -354,7 +354,7 @@ impl AttemptDir {
 
     /// Reads the JSON file `name` in the attempt's directory. An incomplete file counts as missing.
     pub(crate) fn read_record<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
-        read_complete(&self.path.join(name))
+        serde_json::from_slice(&fs::read(self.path.join(name)).ok()?).ok()
     }
 
     /// Writes a request to stop the attempt to `intent.json`. On a full disk, appends the request to the existing file `shim.json`
@@ -369,7 +369,7 @@ impl AttemptDir {
     /// Reads the request to stop the attempt from `intent.json`, or from `shim.json`, where it is written when the disk is full. If
     /// both files hold a request, returns the one with the shorter time until SIGKILL.
     pub fn intent(&self) -> Option<Intent> {
-        let file: Option<Intent> = read_complete(&self.path.join("intent.json"));
+        let file: Option<Intent> = self.read_record("intent.json");
         [file, self.read_from_claim()].into_iter().flatten().min_by_key(Intent::timeout)
     }
 
@@ -380,12 +380,12 @@ impl AttemptDir {
 
     /// Writes a new time limit for the attempt, which overrides the one that it started with. `None` means no limit.
     pub(crate) fn write_time_limit(&self, limit: Option<Millis>) -> io::Result<()> {
-        self.replace(TIME_LIMIT, &limit).map(drop)
+        self.write_record(TIME_LIMIT, &limit)
     }
 
     /// Reads the attempt's updated time limit. Returns `None` if the limit was never updated, and `Some(None)` if it was removed.
     pub(crate) fn time_limit(&self) -> Option<Option<Millis>> {
-        read_complete(&self.path.join(TIME_LIMIT))
+        self.read_record(TIME_LIMIT)
     }
 
     /// Records the CPU time of the earlier attempts of a reused shim, which the kernel includes in that of the shim's children.
@@ -435,7 +435,7 @@ impl AttemptDir {
 
     /// Reads how the attempt ended, if that has been recorded. A record truncated by a power failure counts as missing.
     pub fn exit(&self) -> Option<Exit> {
-        let written: Option<Exit> = read_complete(&self.path.join("exit.json"));
+        let written: Option<Exit> = self.read_record("exit.json");
         if written.as_ref().is_some_and(Exit::is_final) {
             return written;
         }
@@ -561,8 +561,4 @@ fn new_file(path: &Path) -> io::Result<File> {
 
 fn to_json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("attempt records have only string keys")
-}
-
-fn read_complete<T: DeserializeOwned>(path: &Path) -> Option<T> {
-    serde_json::from_slice(&fs::read(path).ok()?).ok()
 }

@@ -194,7 +194,7 @@ pub struct Intent {
     /// Who or what requested the stop, as text for users.
     pub by: String,
     /// Time between the signal that asks the job to save a checkpoint and the stop signal. If zero, no checkpoint signal is sent.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "drigs_core::model::is_default")]
     pub notice: Millis,
     /// Time between the stop signal and SIGKILL.
     pub grace: Millis,
@@ -324,10 +324,6 @@ impl Intent {
     pub fn timeout(&self) -> Millis {
         self.notice + self.grace
     }
-}
-
-fn is_zero(length: &Millis) -> bool {
-    *length == Millis(0)
 }
 
 impl Portion {

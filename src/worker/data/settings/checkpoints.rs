@@ -91,11 +91,7 @@ impl Checkpoints {
 fn step(name: &str) -> Option<u64> {
     let is_extension = |(_, end): &(&str, &str)| end.starts_with(|c: char| c.is_alphabetic());
     let stem = name.rsplit_once('.').filter(is_extension).map_or(name, |(stem, _)| stem);
-    let end = stem.rfind(|c: char| c.is_ascii_digit())? + 1;
-    let begin = stem[..end]
-        .rfind(|c: char| !c.is_ascii_digit())
-        .map_or(0, |at| at + stem[at..].chars().next().map_or(0, char::len_utf8));
-    stem[begin..end].parse().ok()
+    stem.rsplit(|c: char| !c.is_ascii_digit()).find(|digits| !digits.is_empty())?.parse().ok()
 }
 
 #[cfg(test)]

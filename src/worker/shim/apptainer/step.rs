@@ -3,7 +3,7 @@
 //! Such a task's wrapper runs on the host, where it opens the task's files and sets its variables. It then executes the worker's
 //! program with [`ARGUMENT`], which executes Apptainer.
 
-use std::{env, ffi::OsStr, os::unix::process::CommandExt as _, process::Command};
+use std::{env, os::unix::process::CommandExt as _, process::Command};
 
 use super::command::Invocation;
 use crate::data::attempt_dir::Launch;
@@ -47,7 +47,7 @@ pub fn enter(invocation: Invocation, launch: &mut Launch) -> Result<Option<Strin
 
 /// If this process was started with [`ARGUMENT`], becomes Apptainer. Otherwise returns at once.
 pub fn run_if_asked() {
-    if env::args_os().nth(1).as_deref() == Some(OsStr::new(ARGUMENT)) {
+    if sys::helper_arguments(ARGUMENT).is_some() {
         let Err(message) = run();
         print_stderr(format_args!("drigs: {message}"));
         sys::exit_now(EXEC_FAILED.into())

@@ -25,7 +25,7 @@ use crate::data::attempt_dir::Launch;
 use crate::shim::start::{self, Main, StartError, Stdio};
 use crate::shim::tree;
 use crate::system::docker::ExecProcesses;
-use crate::system::sys::{self, Reaped, SingleThreaded, WaitStatus};
+use crate::system::sys::{self, SingleThreaded, WaitStatus};
 use drigs_client::api::exec::{ExecRequest, ExitStatus, Frame, STDIN_WINDOW, Terminal};
 use drigs_core::model::submit_context::{SCRIPT, Variables};
 
@@ -170,13 +170,7 @@ impl Command {
 
     /// Reaps the command's exited processes, and returns whether any remain.
     pub fn reap(&mut self) -> bool {
-        loop {
-            match sys::reap() {
-                Reaped::Child { pid, status, .. } => drop(self.record_exit(pid, status)),
-                Reaped::NoneEnded => return true,
-                Reaped::NoChildren => return false,
-            }
-        }
+        sys::reap_all(|pid, status, _| drop(self.record_exit(pid, status)))
     }
 
     /// Records the exit of the process `pid` if it is the command's main process, and then returns the command's exit status.
@@ -211,7 +205,7 @@ impl Command {
     pub fn signal(&mut self, signal: Signal) -> bool {
         match &mut self.in_container {
             _ if self.status.is_some() => {}
-            Some(processes) => return processes.signal_group(signal),
+            Some(processes) => return processes.signal_main(signal, true),
             None => tree::signal_group(self.main.process, signal),
         }
         true

@@ -8,7 +8,7 @@ use std::{
 };
 
 use rustix::{
-    event::{PollFd, PollFlags, Timespec, poll},
+    event::{PollFd, PollFlags},
     process::{Signal, getpid, set_child_subreaper},
     thread::set_name,
 };
@@ -265,7 +265,7 @@ impl Session {
         fds.extend(self.client.iter().map(Connection::poll_fd));
         let timeout = deadline.map_or(POLL_INTERVAL, |at| at.duration_since(Instant::now()));
         // After an interruption, the caller finds nothing ready and waits again.
-        let _ = poll(&mut fds, Timespec::try_from(timeout).ok().as_ref());
+        let _ = sys::poll_events(&mut fds, timeout);
         self.receive_signals(Duration::ZERO);
     }
 

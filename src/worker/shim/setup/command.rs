@@ -58,14 +58,6 @@ pub fn strict_shell(script: &str) -> Command {
 /// Runs `command`, whose output goes to the job's. The error quotes none of it, because only there are secrets masked.
 pub fn run(command: &mut Command, name: &str) -> Result<(), String> {
     let status = command.stdin(Stdio::null()).status();
-    check_status(status, command, name)
-}
-
-pub fn check_status(
-    status: io::Result<std::process::ExitStatus>,
-    command: &Command,
-    name: &str,
-) -> Result<(), String> {
     match status.map_err(|error| cannot("run", Path::new(command.get_program()), &error))? {
         status if status.success() => Ok(()),
         status => Err(format!("{name} failed ({status}); the job's output has the cause")),

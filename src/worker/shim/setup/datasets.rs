@@ -3,7 +3,7 @@
 use std::{
     fs::{self},
     io,
-    os::unix::fs::{MetadataExt as _, lchown},
+    os::unix::fs::lchown,
     path::Path,
 };
 

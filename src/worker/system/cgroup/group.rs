@@ -182,17 +182,16 @@ impl Group {
 
     /// Sends SIGKILL to all processes in the cgroup. Where the kernel allows it, no process can escape by forking.
     pub fn kill(&self) {
-        let write = |file: &str, text: &str| fs::write(self.path.join(file), text);
         match self.kind {
             // `cgroup.kill` exists since Linux 5.14.
             Kind::Unified => {
-                if write("cgroup.kill", "1").is_err() {
+                if fs::write(self.path.join("cgroup.kill"), "1").is_err() {
                     self.kill_each();
                 }
             }
             Kind::Freezer => {
                 // A frozen process cannot fork, and handles SIGKILL when it is thawed.
-                let _ = write("freezer.state", "FROZEN");
+                let _ = self.set_frozen(true);
                 let is_frozen = || {
                     let state = fs::read_to_string(self.path.join("freezer.state"));
                     state.is_ok_and(|state| state.trim() == "FROZEN")
@@ -201,7 +200,7 @@ impl Group {
                     std::thread::sleep(POLL_INTERVAL);
                 }
                 self.kill_each();
-                let _ = write("freezer.state", "THAWED");
+                let _ = self.set_frozen(false);
             }
             Kind::Limits => {}
         }

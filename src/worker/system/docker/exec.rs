@@ -66,12 +66,6 @@ impl ExecProcesses {
         argv
     }
 
-    /// Sends `signal` to the process group of the oldest process that `docker exec` started. Returns `false` if no process was
-    /// found.
-    pub fn signal_group(&mut self, signal: Signal) -> bool {
-        self.signal_main(signal, true)
-    }
-
     /// Sends `signal` to the oldest process that `docker exec` started and, if `with_group` is set, to its process group. Returns
     /// `false` if no process was found.
     pub fn signal_main(&mut self, signal: Signal, with_group: bool) -> bool {

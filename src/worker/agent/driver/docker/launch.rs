@@ -87,30 +87,22 @@ impl Docker {
         let mut client = vec![on_path("docker")?.to_str()?.to_owned()];
         // The client runs with the job's environment, so pass the agent's daemon address as a flag.
         client.extend(env::var("DOCKER_HOST").map(|host| format!("--host={host}")));
-        Some(daemon_version(&client, PROBE_TIMEOUT).map(|version| {
-            let (is_podman, is_rootless) = identify(&client);
-            let gpus = match (has_gpus, is_podman) {
-                (false, _) => GpuAccess::None,
-                // Podman ignores `--gpus`, or takes its value for a CDI name.
-                (true, true) => GpuAccess::Cdi,
-                (true, false) => GpuAccess::find(&client),
-            };
-            let agent_ids = (geteuid().as_raw(), getegid().as_raw());
-            let user = User::from_uid(Uid::effective()).ok().flatten();
-            let agent_user = user.map_or_else(|| String::from("drigs"), |user| user.name);
-            (
-                Docker {
-                    client,
-                    gpus,
-                    agent_user,
-                    agent_ids,
-                    is_rootless,
-                    is_podman,
-                    process_limit: None,
-                },
-                version,
-            )
-        }))
+        let version = daemon_version(&client, PROBE_TIMEOUT);
+        Some(version.map(|version| (Docker::inspect(client, has_gpus), version)))
+    }
+
+    fn inspect(client: Vec<String>, has_gpus: bool) -> Docker {
+        let (is_podman, is_rootless) = identify(&client);
+        let gpus = match (has_gpus, is_podman) {
+            (false, _) => GpuAccess::None,
+            // Podman ignores `--gpus`, or takes its value for a CDI name.
+            (true, true) => GpuAccess::Cdi,
+            (true, false) => GpuAccess::find(&client),
+        };
+        let agent_ids = (geteuid().as_raw(), getegid().as_raw());
+        let user = User::from_uid(Uid::effective()).ok().flatten();
+        let agent_user = user.map_or_else(|| String::from("drigs"), |user| user.name);
+        Docker { client, gpus, agent_user, agent_ids, is_rootless, is_podman, process_limit: None }
     }
 
     /// Whether the machine has GPUs that Docker cannot pass to containers.
@@ -260,7 +252,7 @@ impl Docker {
         if let Some((uid, gid)) = ids.filter(|_| !work.env.contains_key("HOME")) {
             variables.push(("HOME", HOME));
             let mut targets = container.volumes.values().filter_map(|it| it.split(':').next());
-            if !targets.any(|target| Path::new(target) == Path::new(HOME)) {
+            if !targets.clone().any(|target| Path::new(target) == Path::new(HOME)) {
                 let access = match self.is_podman {
                     // Podman rejects the options `uid` and `gid`.
                     true => String::from("mode=1777"),
@@ -269,7 +261,6 @@ impl Docker {
                 // `exec`, because Triton and `pip install --user` put libraries there.
                 flags.push(format!("--tmpfs={HOME}:exec,{access}"));
                 variables.push(("XDG_CACHE_HOME", CACHE));
-                let mut targets = container.volumes.values().filter_map(|it| it.split(':').next());
                 let is_free = !targets.any(|it| Path::new(CACHE).starts_with(it));
                 let cache = work.cache.iter().filter(|_| is_free);
                 flags.extend(cache.map(|dir| format!("--volume={dir}:{CACHE}")));

@@ -112,14 +112,13 @@ impl Captured {
             )?;
             attributes.push((version.modified, version.mode));
         }
-        let sent = self.files.iter().filter(|it| !self.failed.contains(&it.path));
-        attributes.extend(sent.map(|it| (it.version.modified, it.version.mode)));
         let mut listed = self.listed.clone();
-        listed
-            .iter_mut()
-            .zip(&self.files)
-            .filter(|(_, it)| self.failed.contains(&it.path))
-            .for_each(|(it, _)| it.stamp = None);
+        for (listed, Source { path, version, .. }) in listed.iter_mut().zip(&self.files) {
+            match self.failed.contains(path) {
+                true => listed.stamp = None,
+                false => attributes.push((version.modified, version.mode)),
+            }
+        }
         known.add_files(&listed, sink, &mut |index, sink| {
             let source = &self.files[index];
             let entry = entry(self.prefix.join(&source.path), &source.version);

@@ -3,7 +3,6 @@
 mod budget;
 mod busy;
 mod capture;
-mod held;
 mod location;
 mod manifest;
 mod outputs;

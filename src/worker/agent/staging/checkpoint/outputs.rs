@@ -14,8 +14,7 @@ use futures::TryStreamExt as _;
 use super::{manifest::Manifest, restore::Enter};
 use crate::agent::staging::glob;
 use crate::agent::staging::plan::Plan;
-use crate::agent::staging::user::{self, io_error};
-use crate::agent::staging::working_dir::WorkingDir;
+use crate::agent::staging::user::{self, WorkingDir, io_error};
 use crate::data::checkpoint_dir::{Listing, open};
 use crate::data::results;
 use drigs_client::api::blob::ChunkStore;
@@ -78,13 +77,8 @@ fn list_artifacts(plan: &Plan, path: &Path) -> blob::Result<(Dir, Listing)> {
         for found in glob::expand(root, Path::new(pattern))? {
             // An artifact that is a link stands for its target.
             paths.extend(resolve(&found));
-            paths.extend(
-                found
-                    .parent()
-                    .and_then(resolve)
-                    .zip(found.file_name())
-                    .map(|(parent, name)| parent.join(name)),
-            );
+            let parent = found.parent().and_then(resolve);
+            paths.extend(parent.zip(found.file_name()).map(|(parent, name)| parent.join(name)));
         }
     }
     paths.sort();

@@ -291,11 +291,8 @@ impl Sink for Filter<'_> {
         let own = self.attributes.next();
         let saved_at = path.ancestors().find_map(|it| self.times.get(it)).copied();
         let Some(at) = own.map(|it| it.0).or(saved_at) else { return Ok(()) };
-        let Target { skipped, .. } = self.target;
-        if path
-            .ancestors()
-            .any(|it| skipped.contains(it) || self.target.has(it, saved_at.unwrap_or(at)))
-        {
+        let (target, saved_at) = (self.target, saved_at.unwrap_or(at));
+        if path.ancestors().any(|it| target.skipped.contains(it) || target.has(it, saved_at)) {
             return Ok(());
         }
         self.written.push((path.clone(), at, own.map(|it| it.1)));

@@ -153,26 +153,16 @@ impl Scanner {
             ..Manifest::default()
         };
         describe(&dir, &choice.listing, &mut manifest);
-        let mut parts = vec![Captured::new(
-            dir,
-            choice,
-            Path::new(""),
-            &self.watch.activity,
-            &known,
-            spool.as_ref(),
-        )?];
+        let capture = |dir, choice, prefix: &Path, activity: &Activity| {
+            Captured::new(dir, choice, prefix, activity, &known, spool.as_ref())
+        };
+        let mut parts = vec![capture(dir, choice, Path::new(""), &self.watch.activity)?];
         for (output, dir, choice) in chosen.outputs.clone() {
             let size: u64 = choice.listing.entries.iter().map(Entry::size).sum();
+            let (activity, _) = &self.outputs[output as usize];
             match output == Output::Artifacts && (size > limit || self.refusals > 1) {
                 true => chosen.omit(&reason, [ARTIFACTS]),
-                false => parts.push(Captured::new(
-                    dir,
-                    choice,
-                    output.prefix(),
-                    &self.outputs[output as usize].0,
-                    &known,
-                    spool.as_ref(),
-                )?),
+                false => parts.push(capture(dir, choice, output.prefix(), activity)?),
             }
         }
         chosen.omit(UNREADABLE, parts.iter().flat_map(|it| &it.failed));

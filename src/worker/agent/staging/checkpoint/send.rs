@@ -1,23 +1,22 @@
 //! Uploads a snapshot whose files are [captured](super::capture).
 
 use std::{
+    collections::BTreeSet,
     fs::File,
     io,
     path::{Path, PathBuf},
     sync::Arc,
+    time::SystemTime,
 };
 
-use super::{
-    capture::Captured,
-    held::{self, Held},
-    manifest::Manifest,
-    outputs::Output,
-};
+use futures::TryStreamExt as _;
+
+use super::{capture::Captured, manifest::Manifest, outputs::Output};
 use crate::agent::staging::{client::Client, user};
 use crate::data::checkpoint_dir::{Entry, LATEST, Listing, Role, read_pointer};
 use crate::system::account::Account;
-use drigs_client::blob::{self, Dir, Kind, Progress, Sink, StatCache, Tree};
-use drigs_core::model::{BlobKind, Collect as _};
+use drigs_client::blob::{self, ChunkRef, Dir, Kind, Progress, Sink, StatCache, Tree};
+use drigs_core::model::{BlobKind, Collect as _, Sort as _};
 
 pub struct Snapshot {
     /// The checkpoint directory, and then the outputs.
@@ -26,6 +25,13 @@ pub struct Snapshot {
     pub manifest: Manifest,
     /// The chunks of the last committed snapshot.
     pub known: Arc<StatCache>,
+}
+
+/// A [held](super::select::Choice::held) file, which is carried over from the stored snapshot to the next.
+pub struct Held {
+    pub entry: blob::Entry,
+    pub chunks: Vec<ChunkRef>,
+    pub attributes: (SystemTime, u32),
 }
 
 impl Snapshot {
@@ -44,7 +50,7 @@ impl Snapshot {
             && let Some(last) = client.downloads().await?.checkpoints.first()
         {
             let found = async {
-                held::find(&Tree::open(&store, last.root).await?, &paths, &mut self.manifest).await
+                find_held(&Tree::open(&store, last.root).await?, &paths, &mut self.manifest).await
             };
             held = match found.await {
                 Err(error) if error.is_transient() => return Err(error),
@@ -118,4 +124,31 @@ pub fn describe(dir: &Dir, snapshot: &Listing, manifest: &mut Manifest) {
         manifest.latest_has_newline = text.size() > name.len() as u64;
         manifest.latest = Some(name);
     }
+}
+
+/// Returns what `tree` has at and below `paths`, and adds its checkpoints among those to `manifest`.
+pub async fn find_held(
+    tree: &Tree,
+    paths: &BTreeSet<PathBuf>,
+    manifest: &mut Manifest,
+) -> blob::Result<Vec<Held>> {
+    let (old, mut entries, mut found) = (Manifest::read(tree).await?, tree.entries(), Vec::new());
+    let mut attributes = old.attributes.iter().chain(&old.output_attributes).copied();
+    while let Some(listed) = entries.try_next().await? {
+        let (entry, offset) = (listed.entry, listed.offset);
+        if matches!(entry.kind, Kind::Symlink { .. }) {
+            continue;
+        }
+        // Snapshots of older workers have no attributes.
+        let attributes = attributes.next().unwrap_or((SystemTime::UNIX_EPOCH, 0o600));
+        if entry.path.ancestors().any(|it| paths.contains(it)) {
+            let chunks = tree.reuse(offset..offset + entry.size()).await?;
+            found.push(Held { entry, chunks, attributes });
+        }
+    }
+    let is_held = |name: &str| paths.contains(Path::new(name));
+    manifest.entries.extend(old.entries.into_iter().filter(|(name, _)| is_held(name)));
+    manifest.entries.order_by_key(|it| it.1);
+    manifest.links.extend(old.links.into_iter().filter(|(name, _)| is_held(name)));
+    Ok(found)
 }

@@ -61,13 +61,13 @@ struct Upload {
 impl Uploader {
     /// Creates a checkpoint uploader, or returns `None` if the job does not use `--checkpoint-sync`.
     pub async fn new(
-        client: Client,
+        client: &Client,
         plan: Option<Plan>,
-        data: DataDir,
+        data: &DataDir,
         started: Option<SystemTime>,
     ) -> Option<Uploader> {
-        let (plan, dir) =
-            (plan.filter(|it| it.checkpoint_dir.is_some())?, data.attempt(client.attempt));
+        let plan = plan.filter(|it| it.checkpoint_dir.is_some())?;
+        let dir = data.attempt(client.attempt);
         let own = dir.clone();
         let read = move || {
             let setup = Setup::read(&own);
@@ -79,17 +79,16 @@ impl Uploader {
         let has_stored = !stored.is_empty();
         let watch = Watch { started, node, is_gang, stored, ..Watch::default() };
         let scanner = Scanner { plan, setup, watch, ..Scanner::default() };
-        let (chunks, upload, reported) = Default::default();
         Some(Uploader {
-            client,
-            data,
+            client: client.clone(),
+            data: data.clone(),
             dir,
             task_dir,
             scanner,
-            chunks,
-            upload,
+            chunks: Arc::default(),
+            upload: None,
             has_stored,
-            reported,
+            reported: BTreeSet::new(),
         })
     }
 
@@ -226,11 +225,8 @@ impl Uploader {
     async fn scan(&mut self, writer: Writer) -> blob::Result<Option<Chosen>> {
         let (mut scanner, dir) = (self.scanner.clone(), self.dir.clone());
         let scan = move || {
-            let (shim, main) = dir
-                .claimed()
-                .ok()
-                .flatten()
-                .map_or((None, None), |(claim, main)| (claim.shim, main));
+            let claimed = dir.claimed().ok().flatten();
+            let (shim, main) = claimed.map_or((None, None), |(claim, main)| (claim.shim, main));
             if scanner.shim.is_none()
                 && let Ok(prepared) = dir.prepared()
             {

@@ -5,7 +5,6 @@
 use std::{
     collections::BTreeMap,
     env,
-    ffi::OsStr,
     fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions, ReadDir},
     io::{self, ErrorKind, Read as _, Write as _},
     os::fd::{AsFd as _, AsRawFd as _},
@@ -52,10 +51,8 @@ struct Server {
 
 /// If this process was started as the SFTP server, serves the client and exits. Otherwise returns at once.
 pub fn run_if_asked() {
-    if env::args_os().nth(1).as_deref() != Some(OsStr::new(ARGUMENT)) {
-        return;
-    }
-    let start = expand_home(Path::new(&env::args_os().nth(2).unwrap_or_else(|| ".".into())));
+    let Some(mut arguments) = sys::helper_arguments(ARGUMENT) else { return };
+    let start = expand_home(Path::new(&arguments.next().unwrap_or_else(|| ".".into())));
     let result = start.and_then(env::set_current_dir).and_then(|()| Server::default().serve());
     let result = result.inspect_err(|it| print_stderr(format_args!("drigs: SFTP failed: {it}")));
     sys::exit_now(result.is_err().into())

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use rustix::{
-    event::{PollFd, PollFlags, Timespec, poll},
+    event::{PollFd, PollFlags},
     process::Signal,
 };
 
@@ -402,7 +402,7 @@ impl Session<'_> {
         let timeout =
             deadlines.map(|at| at.duration_since(Instant::now())).fold(interval, Duration::min);
         // After an interruption, the caller finds nothing ready and waits again.
-        let _ = poll(&mut fds, Timespec::try_from(timeout).ok().as_ref());
+        let _ = sys::poll_events(&mut fds, timeout);
     }
 }
 

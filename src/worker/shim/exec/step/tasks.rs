@@ -14,7 +14,7 @@ use crate::shim::stop_signal::{self, Delivery};
 use crate::shim::{apptainer, tree};
 use crate::system::docker::ExecProcesses;
 use crate::system::process::Stat;
-use crate::system::sys::{self, Reaped, SingleThreaded, WaitStatus};
+use crate::system::sys::{self, SingleThreaded, WaitStatus};
 use drigs_client::api::exec::{ExecRequest, ExitStatus};
 use drigs_client::api::step::{Event, INPUT_WINDOW, MAX_TASKS_PER_NODE, OutputStream, Start, Task};
 use drigs_core::model::submit_context::SCRIPT;
@@ -186,12 +186,7 @@ impl Tasks {
 
     /// Reports the tasks that have exited, and returns whether any child process remains.
     fn reap(&mut self) -> bool {
-        loop {
-            let (pid, status) = match sys::reap() {
-                Reaped::Child { pid, status, .. } => (pid, status),
-                Reaped::NoneEnded => return true,
-                Reaped::NoChildren => return false,
-            };
+        sys::reap_all(|pid, status, _| {
             let signal = match status {
                 WaitStatus::Signaled(signal) => Some(signal as u8),
                 WaitStatus::Exited(_) => None,
@@ -202,7 +197,7 @@ impl Tasks {
                     self.events.push(exited(*id, status, signal));
                 }
             }
-        }
+        })
     }
 
     /// Writes buffered input to the tasks. Reports the progress only if `can_report`, because each report takes buffer space.

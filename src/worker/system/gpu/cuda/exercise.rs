@@ -43,10 +43,7 @@ pub const MAX_TIME: Duration = Duration::from_secs(20);
 
 /// Runs the program and exits, if this process was started as it.
 pub fn run_if_asked() {
-    let mut arguments = env::args_os().skip(1);
-    if arguments.next().is_none_or(|it| it != ARGUMENT) {
-        return;
-    }
+    let Some(mut arguments) = sys::helper_arguments(ARGUMENT) else { return };
     let result = run(&arguments.next().unwrap_or_default().to_string_lossy());
     let code = result.is_err().into();
     let _ = writeln!(io::stdout(), "{}", result.unwrap_or_else(|error| error.to_string()));

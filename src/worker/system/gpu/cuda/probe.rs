@@ -116,10 +116,7 @@ impl Probe {
 
 /// Runs the probe and exits, if this process was started as one.
 pub fn run_if_asked() {
-    let mut arguments = env::args_os().skip(1);
-    if arguments.next().is_none_or(|it| it != ARGUMENT) {
-        return;
-    }
+    let Some(mut arguments) = sys::helper_arguments(ARGUMENT) else { return };
     let request = arguments.next().unwrap_or_default();
     let Ok((probe, depth)) = serde_json::from_slice::<(Probe, Depth)>(request.as_encoded_bytes())
     else {

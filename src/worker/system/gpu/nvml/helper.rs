@@ -2,8 +2,6 @@
 //! can be killed and replaced.
 
 use std::{
-    env,
-    ffi::OsStr,
     io::{self, Write},
     path::{Path, PathBuf},
     process::Stdio,
@@ -21,7 +19,7 @@ use tokio::{
 
 use super::{
     files::DriverFiles,
-    reader::{Cards, Reader, Unavailable},
+    reader::{Reader, Unavailable},
 };
 use crate::system::sys;
 
@@ -67,10 +65,7 @@ impl DriverError {
 
 /// Runs the NVML helper and exits, if this process was started as the helper.
 pub fn run_if_asked() {
-    let mut arguments = env::args_os().skip(1);
-    if arguments.next().as_deref() != Some(OsStr::new(ARGUMENT)) {
-        return;
-    }
+    let Some(mut arguments) = sys::helper_arguments(ARGUMENT) else { return };
     let library = arguments.next().map(PathBuf::from);
     // An error means that the pipe is closed because the agent has exited.
     sys::exit_now(serve(library.as_deref()).map_or(1, |()| 0))
@@ -78,24 +73,19 @@ pub fn run_if_asked() {
 
 fn serve(library: Option<&Path>) -> io::Result<()> {
     let requests = listen();
-    match Reader::open(library) {
-        Ok(reader) => {
-            send(&Ok::<_, Unavailable>(()))?;
-            handle_requests(reader, requests)
-        }
-        Err(unavailable) => send(&Err::<(), _>(unavailable)),
-    }
-}
-
-fn handle_requests(mut cards: impl Cards, requests: mpsc::Receiver<Request>) -> io::Result<()> {
+    let mut reader = match Reader::open(library) {
+        Ok(reader) => reader,
+        Err(unavailable) => return send(&Err::<(), _>(unavailable)),
+    };
+    send(&Ok::<_, Unavailable>(()))?;
     let files = DriverFiles::find();
     for request in requests {
         match request {
             Request::DriverFiles => send(&Ok::<_, String>(files.stamp()))?,
-            Request::Count => send(&cards.count())?,
-            Request::CudaVersion => send(&cards.cuda_version())?,
-            Request::Card(index) => send(&cards.card(index))?,
-            Request::Links(index) => send(&cards.links(index))?,
+            Request::Count => send(&reader.count())?,
+            Request::CudaVersion => send(&reader.cuda_version())?,
+            Request::Card(index) => send(&reader.card(index))?,
+            Request::Links(index) => send(&reader.links(index))?,
         }
     }
     Ok(())

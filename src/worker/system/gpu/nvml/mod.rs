@@ -14,7 +14,6 @@ pub(crate) mod snapshot;
 mod xid;
 
 use std::{
-    collections::BTreeMap,
     fs,
     io::{self, Write as _},
     path::{Path, PathBuf},
@@ -46,10 +45,10 @@ pub use self::{
 };
 pub use super::snapshot::{Owner, Trace};
 use super::snapshot::{Reading, User};
-use super::{GpuSnapshot, fake, snapshot::Modes};
+use super::{GpuSnapshot, fake};
 use crate::system::clock::{self, BootTime};
 use crate::system::files::create_private;
-use drigs_core::model::{Bytes, CudaVersion, GpuHealth, GpuUsage, GpuUuid};
+use drigs_core::model::{Bytes, GpuHealth, GpuUsage, GpuUuid};
 
 /// Polls the NVIDIA driver, and publishes the GPUs' inventory, health and usage after each poll.
 #[derive(Debug)]
@@ -60,20 +59,11 @@ pub struct Watcher {
     health_file: HealthFile,
     hung: HungCards,
     leaks: Leaks,
-    order_is_certain: bool,
-    cuda: Option<CudaVersion>,
-    usage: Vec<GpuUsage>,
-    readings: Vec<Reading>,
-    /// The current polling error, if it does not concern a known GPU. Examples are a driver failure, and a card that has never been
-    /// read successfully.
-    error: Option<String>,
-    polled_at: BootTime,
+    /// The results of the last poll. [`Self::snapshot`] adds the fields that `tracker` and `leaks` own.
+    polled: GpuSnapshot,
     sender: watch::Sender<GpuSnapshot>,
-    modes: BTreeMap<GpuUuid, Modes>,
-    driver_files: u64,
     /// While this is set, the driver is kept closed.
     pub(crate) must_close: Arc<AtomicBool>,
-    is_closed: bool,
 }
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -108,16 +98,8 @@ impl Watcher {
             tracker,
             health_file,
             leaks: Leaks::default(),
-            order_is_certain: false,
-            cuda: None,
-            usage: Vec::new(),
-            readings: Vec::new(),
-            error: None,
-            polled_at: BootTime::default(),
-            modes: BTreeMap::new(),
-            driver_files: 0,
+            polled: GpuSnapshot::default(),
             must_close: Arc::default(),
-            is_closed: false,
             sender,
         };
         watcher.sender.send_replace(watcher.snapshot());
@@ -134,7 +116,7 @@ impl Watcher {
                 true => self.close().await,
                 false => polled = self.poll().await,
             }
-            self.is_closed = must_close;
+            self.polled.is_closed = must_close;
             let pause = match polled {
                 Ok(()) => POLL_INTERVAL,
                 Err(DriverError::Unavailable(Unavailable::Absent(reason)))
@@ -163,7 +145,8 @@ impl Watcher {
         self.hung.clear();
         self.driver.kill_helper().await;
         self.tracker.clear_cooldowns();
-        (self.usage, self.readings, self.error) = (Vec::new(), Vec::new(), None);
+        (self.polled.usage, self.polled.readings, self.polled.trouble) =
+            (Vec::new(), Vec::new(), None);
     }
 
     /// Polls all cards once. A broken card does not affect the others.
@@ -189,11 +172,12 @@ impl Watcher {
         self.start().await?;
         let count: u32 = self.driver.call(Request::Count).await?;
         // A driver can only be replaced while it is not working.
-        if self.cuda.is_none() || self.error.is_some() || self.is_closed {
-            self.cuda = self.driver.call(Request::CudaVersion).await.ok().or(self.cuda);
+        if self.polled.cuda.is_none() || self.polled.trouble.is_some() || self.polled.is_closed {
+            self.polled.cuda =
+                self.driver.call(Request::CudaVersion).await.ok().or(self.polled.cuda);
         }
         let (mut poll, mut usage, mut readings) = (Poll::default(), Vec::new(), Vec::new());
-        self.driver_files = self.driver.call(Request::DriverFiles).await?;
+        self.polled.driver_files = self.driver.call(Request::DriverFiles).await?;
         let mut responded = Vec::new();
         let mut whole_cards = 0;
         for index in 0..count {
@@ -211,7 +195,7 @@ impl Watcher {
                 let reading = self.read(part);
                 whole_cards += usize::from(part.uuid == card.uuid);
                 usage.push(usage_of(&card, part, &reading));
-                self.modes.insert(reading.gpu.clone(), card.modes);
+                self.polled.modes.insert(reading.gpu.clone(), card.modes);
                 readings.push(reading);
             }
             responded.push((index, card.uuid));
@@ -220,10 +204,10 @@ impl Watcher {
             self.hung.finish_poll(!responded.is_empty());
         }
         self.read_links(&responded).await;
-        self.error = poll.finish(&mut self.tracker);
-        self.order_is_certain =
+        self.polled.trouble = poll.finish(&mut self.tracker);
+        self.polled.order_is_certain =
             whole_cards == count as usize && whole_cards == self.tracker.gpus().len();
-        (self.usage, self.readings, self.polled_at) = (usage, readings, began);
+        (self.polled.usage, self.polled.readings, self.polled.looked_at) = (usage, readings, began);
         Ok(())
     }
 
@@ -283,14 +267,14 @@ impl Watcher {
 
     fn fail(&mut self, error: &DriverError) {
         let reason = error.message();
-        if self.error.as_deref() != Some(reason) {
+        if self.polled.trouble.as_deref() != Some(reason) {
             warn!(reason, "all GPUs are unavailable; retrying");
         }
         self.tracker.quarantine_all(reason);
-        self.order_is_certain = false;
-        self.usage.clear();
-        self.readings.clear();
-        self.error = Some(reason.to_owned());
+        self.polled.order_is_certain = false;
+        self.polled.usage.clear();
+        self.polled.readings.clear();
+        self.polled.trouble = Some(reason.to_owned());
     }
 
     fn read(&self, part: &Part) -> Reading {
@@ -331,18 +315,10 @@ impl Watcher {
         GpuSnapshot {
             gpus: self.tracker.gpus(),
             topology: self.tracker.topology(),
-            cuda: self.cuda,
             cards: self.tracker.cards(),
             minors: self.tracker.minors(),
-            order_is_certain: self.order_is_certain,
             suspected: self.leaks.unconfirmed(),
-            usage: self.usage.clone(),
-            readings: self.readings.clone(),
-            trouble: self.error.clone(),
-            looked_at: self.polled_at,
-            modes: self.modes.clone(),
-            driver_files: self.driver_files,
-            is_closed: self.is_closed,
+            ..self.polled.clone()
         }
     }
 

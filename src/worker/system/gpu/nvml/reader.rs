@@ -28,22 +28,7 @@ use crate::system::gpu::snapshot::{ComputeMode, Modes};
 use crate::system::machine;
 use drigs_core::model::{ComputeCapability, CudaVersion, Gpu, topology::Link};
 
-/// The queries that a GPU vendor's driver must answer; only NVIDIA's is implemented. Polling and health tracking do not depend on
-/// the vendor. Errors are messages for users.
-pub trait Cards {
-    /// Returns the number of physical GPUs that the driver lists, which may include GPUs that have fallen off the bus.
-    fn count(&self) -> Result<u32, String>;
-
-    fn cuda_version(&self) -> Result<CudaVersion, String>;
-
-    /// Reads the inventory, usage and health of one card.
-    fn card(&mut self, index: u32) -> Result<Card, String>;
-
-    /// Reads one card's links to other devices.
-    fn links(&self, index: u32) -> Result<Links, String>;
-}
-
-/// The NVML library, which stays loaded until the process exits.
+/// The NVML library, which stays loaded until the process exits. Errors are messages for users.
 pub struct Reader {
     nvml: &'static Nvml,
     /// The directory of the device nodes: `/dev`, or the directory of a mock library.
@@ -144,27 +129,28 @@ impl Reader {
         let device_dir = library.and_then(Path::parent).unwrap_or(Path::new("/dev")).to_owned();
         Ok(Reader { nvml: Box::leak(Box::new(nvml)), device_dir, events: BTreeMap::new() })
     }
-}
 
-impl Cards for Reader {
-    fn cuda_version(&self) -> Result<CudaVersion, String> {
+    pub fn cuda_version(&self) -> Result<CudaVersion, String> {
         // NVML writes 12.4 as 12040.
         let number =
             self.nvml.sys_cuda_driver_version().map_err(|it| describe(&it))?.unsigned_abs();
         Ok(CudaVersion { major: number / 1000, minor: number % 1000 / 10 })
     }
 
-    fn count(&self) -> Result<u32, String> {
+    /// Returns the number of physical GPUs that the driver lists, which may include GPUs that have fallen off the bus.
+    pub fn count(&self) -> Result<u32, String> {
         self.nvml.device_count().map_err(|error| describe(&error))
     }
 
-    fn card(&mut self, index: u32) -> Result<Card, String> {
+    /// Reads the inventory, usage and health of one card.
+    pub fn card(&mut self, index: u32) -> Result<Card, String> {
         let device = self.nvml.device_by_index(index).map_err(|error| describe(&error))?;
         let card = self.read(&device).map_err(|error| describe(&error))?;
         Ok(Card { xids: self.xids(&device, &card.uuid), ..card })
     }
 
-    fn links(&self, index: u32) -> Result<Links, String> {
+    /// Reads one card's links to other devices.
+    pub fn links(&self, index: u32) -> Result<Links, String> {
         let device = self.nvml.device_by_index(index).map_err(|error| describe(&error))?;
         let mut links = Links::default();
         for other in (0..self.count()?).filter(|other| *other != index) {
@@ -187,9 +173,7 @@ impl Cards for Reader {
         }
         Ok(links)
     }
-}
 
-impl Reader {
     fn read(&self, device: &Device<'_>) -> Result<Card, NvmlError> {
         let capability = device.cuda_compute_capability().ok().map(|it| ComputeCapability {
             major: it.major.unsigned_abs(),

@@ -6,10 +6,7 @@ use expect_test::{Expect, expect};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{
-    reader::{Cards as _, Reader},
-    *,
-};
+use super::{reader::Reader, *};
 use drigs_core::model::{GpuHealth, Millis, Timestamp};
 
 /// A machine with a mock driver that is controlled by `state.json`.

@@ -1,7 +1,12 @@
 use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt as _};
 
 use super::{
-    super::{busy::Writer, held, scan::Scanner, select::tests::Job, send::Snapshot},
+    super::{
+        busy::Writer,
+        scan::Scanner,
+        select::tests::Job,
+        send::{Snapshot, find_held},
+    },
     *,
 };
 use drigs_client::api::blob::MemoryStore;
@@ -186,7 +191,7 @@ async fn held_files_keep_their_contents_and_times() {
     job.dir().remove_dir_all("b").and_then(|()| job.dir().remove_file("c")).unwrap();
     let mut captured = capture(&job, StatCache::default(), None);
     let held =
-        held::find(&first, &["b", "c", "new"].map(PathBuf::from).into(), &mut captured.manifest)
+        find_held(&first, &["b", "c", "new"].map(PathBuf::from).into(), &mut captured.manifest)
             .await
             .unwrap();
     let tree = upload(&store, move |sink| captured.send(&held, sink).map(drop)).await;
