@@ -34,8 +34,9 @@
 /// - 20: a job avoids the GPUs that its packages cannot use, and the workers on which its tasks fail quickly. GPUs can be withheld.
 ///   Reserved GPUs are lent to other jobs. An attempt releases its GPUs before its upload, and workers prepare the next jobs.
 /// - 21: the stage of a running attempt. An attempt can give way before its command, a cancelled task never completes, and a worker's
-///   early deletion of files is an event. A task that finds no disk space tries each worker, and then waits.
-pub const FEATURE_LEVEL: u32 = 21;
+///   early deletion of files is an event.
+/// - 22: a task that finds no disk space tries each worker, and then waits. An attempt that gives way says to whom.
+pub const FEATURE_LEVEL: u32 = 22;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
 /// applies each entry under the same rules.
@@ -133,3 +134,5 @@ pub const LENDING_LEVEL: u32 = 20;
 pub const OVERLAP_LEVEL: u32 = 20;
 /// First feature level with the [stages](crate::model::AttemptStage) of attempts, and the other rules that [`FEATURE_LEVEL`] lists.
 pub const STAGES_LEVEL: u32 = 21;
+/// First feature level with the rules for tasks that wait again that [`FEATURE_LEVEL`] lists.
+pub const WAITING_LEVEL: u32 = 22;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::data::datasets;
+use super::data::{RARE_MODEL, datasets};
 use drigs_core::model::{
     Array, Bytes, Dependency, DependencyKind, GpuRequest, IndexSet, JobId, JobSpec, Layout,
     LostAfter, MilliCpus, Millis, Queue, QueueName, Request, Retry, RetryCause, Stop, TaskId,
@@ -151,6 +151,15 @@ impl World {
         if self.has_data {
             // Each task with data takes several times as many log entries.
             spec.array.iter_mut().for_each(|it| it.indices.remove_range(8, u32::MAX));
+            spec.env.insert(
+                "USUAL_MS".into(),
+                self.rng.pick(&[SECOND, 20 * SECOND, MINUTE]).to_string(),
+            );
+            // Handovers and loans need jobs that wait for the same GPUs.
+            if spec.nodes() == 1 && self.rng.one_in(2) {
+                let (count, model) = (self.rng.pick(&[1, 2, 4]), Some(RARE_MODEL.into()));
+                spec.request.gpus = GpuRequest { count, model, ..GpuRequest::default() };
+            }
             self.add_data(&mut spec, MINUTE);
             spec.env
                 .insert("WRITES".into(), self.rng.pick(&[1, 10, 10, 100, 300, 2000]).to_string());
@@ -300,6 +309,7 @@ impl World {
         let Request { cpus, memory, gpus, .. } = &spec.request;
         let able = self.machines.iter().filter(|machine| {
             !machine.lost
+                && (gpus.model.is_none() || machine.number == 0)
                 && machine.disk.storage.room() > datasets(spec).map(|it| it.1).sum()
                 && machine.cpus >= *cpus
                 && machine.memory >= *memory

@@ -502,7 +502,9 @@ impl World {
             return;
         }
         if again {
-            let pause = self.rng.between(200, 1500);
+            // Jobs with data take long to finish, and most of those rounds decide nothing.
+            let factor = if self.has_data && self.faults_stopped { 4 } else { 1 };
+            let pause = self.rng.between(200, 1500) * factor;
             self.after(pause, SimEvent::Decide(number, term, true));
         }
         let now = self.now;

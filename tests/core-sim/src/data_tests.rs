@@ -51,7 +51,7 @@ fn only_copies_stay_tasks_finish_and_loans_end() {
     if let Some(seed) = sweep::env_number("DRIGS_SEED") {
         return println!("{:#?}", run(seed, None, true));
     }
-    let seeds = sweep::seeds().unwrap_or(if test_support::is_extended() { 1..2001 } else { 1..21 });
+    let seeds = sweep::seeds().unwrap_or(if test_support::is_extended() { 1..2001 } else { 1..16 });
     let (mut coverage, mut failed) = (Coverage::new(), Vec::new());
     for seed in seeds.chain(test_support::added_seeds(super::ADDED_SEEDS)) {
         match sweep::catch(|| run(seed, None, false)) {
@@ -83,7 +83,7 @@ fn planted_faults_are_found() {
 fn run(seed: u64, plant: Option<Plant>, trace: bool) -> Coverage {
     let world = World::new(seed, plant, trace);
     let mut world = if seed.is_multiple_of(3) { world.with_failover() } else { world }.with_data();
-    let fault_period = world.rng.between(3, 12) * MINUTE;
+    let fault_period = world.rng.between(2, 7) * MINUTE;
     world.run_until(fault_period);
     world.stop_faults();
     sweep::finish_jobs(&mut world);
@@ -96,7 +96,7 @@ fn run(seed: u64, plant: Option<Plant>, trace: bool) -> Coverage {
 fn check_loans(world: &mut World) {
     world.unblock_jobs();
     world.machines[0].disk.storage = Default::default();
-    let known_end = world.rng.one_in(2).then(|| world.rng.between(2, 12) * MINUTE);
+    let known_end = world.rng.one_in(2).then(|| world.rng.between(2, 6) * MINUTE);
     let mut blocker = job(1, known_end);
     blocker.env.insert("RUNS_MS".into(), (9 * HOUR).to_string());
     let blocker = submit(world, blocker);

@@ -140,6 +140,7 @@ fn jobs_ahead_in_the_queue() {
             1.0.1 started
             3: QUEUED RESERVED, 1 ahead, not before 13:00:00
               resources on a are reserved for job 2, which is ahead in the queue and starts in 1h at the latest
+              with a time limit (-t) of at most 59m, this job would end before then
               1 worker (a): resources available
               the start time is unknown: it depends on jobs without a time limit (--time)
             2: QUEUED RESOURCES, starts at 13:00:00

@@ -56,7 +56,7 @@ fn an_attempt_that_gave_way_says_to_whom() {
     ] {
         let mut lab = borrowed("", "limit 5s");
         assert!(lab.run("explain 2").contains("ends at most 35s after its downloads and setup"));
-        run(&mut lab, &format!("{cause}\nfollow\nend 3.0.1 PREEMPTED"));
+        run(&mut lab, &format!("level 22\n{cause}\nfollow\nend 3.0.1 PREEMPTED"));
         let task = lab.world.state.tasks.get(&TaskId { job: JobId(3), index: 0 }).unwrap();
         assert!(format!("{task:?}").contains(&format!("gave way to {other} before")), "{task:?}");
     }
@@ -64,7 +64,7 @@ fn an_attempt_that_gave_way_says_to_whom() {
 
 #[test]
 fn a_task_without_room_tries_every_worker_and_never_fails() {
-    let mut lab = fixture("level 21\nworker a cpus 1\nworker b cpus 2\nworker c cpus 4\njob large");
+    let mut lab = fixture("level 22\nworker a cpus 1\nworker b cpus 2\nworker c cpus 4\njob large");
     let (task, mut tried) = (TaskId { job: JobId(1), index: 0 }, Vec::new());
     for number in 1..=40 {
         run(&mut lab, "+10m\nfollow");

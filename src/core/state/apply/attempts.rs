@@ -6,7 +6,7 @@ use crate::level::EXIT_IMPLIES_START;
 use crate::level::{
     ATTEMPTS_FROM_ONE, EXACT_RESULTS_LEVEL, FAILURE_RESET, GANGS, GPU_FAULT_LIMIT, LENDING_LEVEL,
     LOG_TAILS, MACHINE_FAULT_FIRST, OOM_CAUSES, OVERLAP_LEVEL, PROJECTS_LEVEL, RULES,
-    SHARED_CLUSTER_LEVEL, STAGES_LEVEL, USABLE_GPUS_LEVEL, WORKER_TIMES,
+    SHARED_CLUSTER_LEVEL, STAGES_LEVEL, USABLE_GPUS_LEVEL, WAITING_LEVEL, WORKER_TIMES,
 };
 use crate::model::{
     Attempt, AttemptId, AttemptStage, Batch, Collect as _, EndReason, Ending, Epoch, GpuFaults,
@@ -372,7 +372,7 @@ impl State {
             metrics: None,
             results,
             cuda_code: None,
-            lacks_room: ending.lacks_room && level >= STAGES_LEVEL,
+            lacks_room: ending.lacks_room && level >= WAITING_LEVEL,
             ..ending
         };
         let failed = !has_command_succeeded(&ending, level);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::level::STAGES_LEVEL;
+use crate::level::WAITING_LEVEL;
 use crate::model::{
     Attempt, AttemptId, AttemptStage, Job, JobId, PartStatus, StopReason, TaskStatus, WorkerId,
 };
@@ -31,7 +31,7 @@ impl State {
     /// Names the job or the reservation for which an attempt was stopped before its command.
     pub(super) fn why_it_gave_way(&self, id: JobId, attempt: &Attempt) -> Option<String> {
         let gave_way = attempt.stop == Some(StopReason::Preempted)
-            && self.counters.feature_level >= STAGES_LEVEL
+            && self.counters.feature_level >= WAITING_LEVEL
             && !attempt.prefetched
             && attempt.is_before_command();
         let job = gave_way.then(|| self.jobs.get(&id))??;
