@@ -35,7 +35,8 @@
 ///   Reserved GPUs are lent to other jobs. An attempt releases its GPUs before its upload, and workers prepare the next jobs.
 /// - 21: the stage of a running attempt. An attempt can give way before its command, a cancelled task never completes, and a worker's
 ///   early deletion of files is an event.
-/// - 22: a task that finds no disk space tries each worker, and then waits. An attempt that gives way says to whom.
+/// - 22: a task that finds no disk space tries each worker, and then waits. An attempt that gives way says to whom. A shutdown or a
+///   jump of the clock does not count towards the retention period, and an expiry is an event.
 pub const FEATURE_LEVEL: u32 = 22;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
@@ -136,3 +137,5 @@ pub const OVERLAP_LEVEL: u32 = 20;
 pub const STAGES_LEVEL: u32 = 21;
 /// First feature level with the rules for tasks that wait again that [`FEATURE_LEVEL`] lists.
 pub const WAITING_LEVEL: u32 = 22;
+/// First feature level at which uploads age only while the cluster works.
+pub const RETENTION_LEVEL: u32 = 22;

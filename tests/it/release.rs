@@ -30,7 +30,6 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::{Child, Command, Output, Stdio},
-    time::{Duration, UNIX_EPOCH},
 };
 
 use drigs::api::{Api as _, ApiError, Consistency};
@@ -43,8 +42,6 @@ use test_support::root;
 use crate::lab::{Lab, reserve_address, text, wait_until};
 
 const SMALL_LAB: &[&str] = &["--controllers", "1", "--workers", "1"];
-/// The start of the day on which the retention period of that release's finished jobs ends.
-const EXPIRY_36A32717: Duration = Duration::from_secs(1_800_835_200);
 
 struct Release {
     /// The commit, which names the release's directory in `tests/releases`.
@@ -82,13 +79,7 @@ const RELEASES: &[Release] = &[
         check_controller_data: |cluster| {
             assert_eq!(cluster.run("logs 1"), count_to(5000));
             assert_eq!(cluster.run("cp 1:out/model -"), count_to(100_000));
-            // A restore starts the retention period again. Without one, it ends on 2027-01-25.
-            let may_expire =
-                !cluster.is_restored && UNIX_EPOCH.elapsed().unwrap() > EXPIRY_36A32717;
-            let checkpoint = text(&cluster.try_run("cp --checkpoint 2:step-7.bin -"));
-            let has_expired =
-                may_expire && checkpoint.contains("expire after the retention period");
-            assert!(checkpoint == "weights\n" || has_expired, "{checkpoint}");
+            assert_eq!(cluster.run("cp --checkpoint 2:step-7.bin -"), "weights\n");
             assert!(cluster.run("policy").contains("fair-share"));
             cluster.run("release 3 4 5 6");
             (3..=6).for_each(|job| cluster.wait_for_status(job, "COMPLETED"));
@@ -272,13 +263,12 @@ struct Installation {
     dir: TempDir,
     address: String,
     processes: Vec<Child>,
-    is_restored: bool,
 }
 
 impl Installation {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        Installation { dir, address: reserve_address(), processes: Vec::new(), is_restored: false }
+        Installation { dir, address: reserve_address(), processes: Vec::new() }
     }
 
     fn unpack(archive: &Path) -> Self {
@@ -322,7 +312,7 @@ impl Installation {
     }
 
     fn start_worker(&mut self, name: &str) {
-        let flags = "--gpus none --run-as agent --limits false --keep-output 3650d";
+        let flags = "--gpus none --run-as agent --limits false";
         self.spawn(&format!(
             "worker --join {} --data-dir worker --name {name} {flags}",
             self.address
@@ -374,8 +364,7 @@ fn a_released_data_directory_opens() {
 #[test]
 fn a_released_backup_restores() {
     for release in releases() {
-        let mut restored = Installation::new();
-        restored.is_restored = true;
+        let restored = Installation::new();
         fs::copy(release.fixture("backup.drigs"), restored.dir.path().join("backup.drigs"))
             .unwrap();
         let peers = format!("--id 1 --peers 1={}", restored.address);

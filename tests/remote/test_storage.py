@@ -175,10 +175,12 @@ class ThreeControllers(ClusterTest):
             assert_stored(cluster, *kept, via=controller)
 
     def test_retention_deletes_the_chunks_of_finished_jobs(self):
-        _, _, stored = self.store_chunks()
-        self.cluster.drigs("storage", "settings", "--retention", "1s")
+        job, _, stored = self.store_chunks()
+        self.assertRegex(self.cluster.drigs("inspect", job).stdout, r"Data expires .*in (29d|30d)")
+        self.cluster.drigs("storage", "settings", "--retention", "3s")
         self.addCleanup(self.cluster.drigs, "storage", "settings", "--retention", "30d")
         wait_for("expiry", lambda: collect(self.cluster) and all(chunks(it).isdisjoint(stored) for it in self.cluster.controllers))
+        self.assertEqual(self.cluster.drigs("events", "--job", job).stdout.count("EXPIRED"), 1)
 
 
 class OwnCluster(unittest.TestCase):

@@ -157,6 +157,7 @@ fn job(
     line("Submitted", screen.time_and_age(job.submitted_at));
     line("Started", job.started_at.map(|at| screen.time_and_age(at)).unwrap_or_default());
     line("Ended", job.completed_at.map(|at| screen.time_and_age(at)).unwrap_or_default());
+    line("Data expires", detail.expires_at.map(|at| screen.time_and_age(at)).unwrap_or_default());
     line("Environment", submit_context::variable_names(spec).join(" "));
     if !detail.task_list.is_empty() {
         text.push('\n');

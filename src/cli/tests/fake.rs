@@ -290,8 +290,15 @@ impl Api for Fake {
             Box::new(drigs_core::model::Array { indices, max_running: Some(4) })
         });
         let task_list = if job.is_array { vec![task(3, TaskState::Running)] } else { Vec::new() };
-        let detail =
-            JobDetail { job, spec, waits_for: vec![JobId(3)], held_by: None, task_list, at: None };
+        let detail = JobDetail {
+            job,
+            spec,
+            waits_for: vec![JobId(3)],
+            held_by: None,
+            expires_at: None,
+            task_list,
+            at: None,
+        };
         self.answer(format!("job {id}"), detail)
     }
 

@@ -100,6 +100,9 @@ pub struct JobDetail {
     pub spec: JobSpec,
     pub waits_for: Vec<JobId>,
     pub held_by: Option<UserName>,
+    /// When the finished job's stored data is deleted, if the cluster keeps running until then.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub expires_at: Option<Timestamp>,
     /// The job's tasks in index order. For a large job array, only the first 20 are listed.
     pub task_list: Vec<TaskView>,
     #[serde(skip)]

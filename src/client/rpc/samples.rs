@@ -249,6 +249,7 @@ pub fn detail() -> JobDetail {
         spec: spec(),
         waits_for: vec![JobId(3)],
         held_by: Some(UserName::from("bob")),
+        expires_at: None,
         task_list: vec![task()],
         at: Some(position()),
     }

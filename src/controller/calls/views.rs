@@ -245,7 +245,12 @@ pub fn worker(
         let note = format!("clock is {off} {side}");
         reason = Some(reason.map_or(note.clone(), |reason| format!("{reason}; {note}")));
     }
-    let silence = leases.map(|leases| now.since(leases.last_contact(id)));
+    // A new leader counts from its election, but the state has when the worker's lease expired.
+    let recorded = match row.link {
+        Link::Silent { since } => Millis(now.since(since).0 + row.lease.0),
+        Link::Connected => Millis(0),
+    };
+    let silence = leases.map(|leases| now.since(leases.last_contact(id)).max(recorded));
     if let (None, Link::Connected, Some(absence)) = (&live, &row.link, silence) {
         let note = format!("no connection for {absence}");
         reason = Some(reason.map_or(note.clone(), |reason| format!("{reason}; {note}")));

@@ -506,7 +506,7 @@ fn retire_jobs(state: &State, keep: usize, commands: &mut Vec<Command>) {
 /// Proposes to delete the stored data of jobs that are past their retention period, a limited amount per round.
 fn expire_blobs(state: &State, now: Timestamp, commands: &mut Vec<Command>) {
     let mut budget = EXPIRED_PER_ROUND;
-    for job in state.expired_jobs(now) {
+    for job in state.expiry_checks(now) {
         commands.push(Command::ChangeBlobs(BlobChange::Expire { job }));
         budget -= state.blobs_of(job, None).take(budget).count();
         if budget == 0 {

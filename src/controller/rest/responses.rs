@@ -68,6 +68,9 @@ pub struct Details {
     pub job: Job,
     pub waits_for: Vec<String>,
     pub held_by: Option<String>,
+    /// When the finished job's stored data is deleted, if the cluster keeps running until then.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires_at: Option<String>,
     /// The job's tasks, truncated for a large array. Started tasks are listed before waiting ones.
     pub task_list: Vec<Task>,
 }
@@ -282,6 +285,7 @@ impl Details {
             job: Job::with_detail(detail.job.clone(), &detail, gpus),
             waits_for: detail.waits_for.iter().map(ToString::to_string).collect(),
             held_by: detail.held_by.map(|user| user.to_string()),
+            expires_at: detail.expires_at.map(timestamp),
             task_list: detail.task_list.into_iter().map(Task::from).collect(),
         }
     }

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use crate::model::{
     AttemptId, BlobKey, BlobKind, BlobRef, Bytes, Downloads, Input, InputTree, JobId, Remote,
-    Sort as _, TaskId, Timestamp, TreeRef, UserName, WorkerId,
+    Sort as _, TaskId, TreeRef, UserName, WorkerId,
 };
 use crate::state::{Rejection, State};
 
@@ -63,21 +63,6 @@ impl State {
     /// Returns each user who has uploads, with their total size.
     pub fn storage_totals(&self) -> impl Iterator<Item = (&UserName, Bytes)> {
         self.blob_index.users.iter().map(|(user, trees)| (user, trees.total()))
-    }
-
-    /// Returns the jobs whose uploads are past the retention period and are not an input of an unfinished job.
-    pub fn expired_jobs(&self, now: Timestamp) -> impl Iterator<Item = JobId> {
-        let expired = self
-            .blob_index
-            .retained
-            .iter()
-            .take_while(move |(at, _)| self.is_past_retention(*at, now));
-        expired.map(|(_, job)| *job).filter(|job| self.consumer_of(*job).is_none())
-    }
-
-    pub(super) fn is_past_retention(&self, finished_at: Timestamp, now: Timestamp) -> bool {
-        now.since(finished_at.max(self.counters.retention_restarted_at))
-            >= self.settings().retention
     }
 
     /// Returns an unfinished job that takes the artifacts of `job` as input.

@@ -8,9 +8,9 @@ use uuid::Uuid;
 use crate::level::FIRST_LEVEL;
 use crate::model::{
     Account, AttemptUsage, BlobKey, BlobRef, ClusterEvent, DatasetId, DatasetRecord, Destination,
-    IdempotencyKey, IndexSet, Job, JobId, Lab, MachineRecord, Notification, OutboxKey, PastUsage,
-    Queue, QueueName, Removal, Rules, Secret, SecretId, ShareKey, Task, TaskId, Timestamp, Token,
-    TokenName, Usage, UserName, Worker, WorkerId, is_default,
+    IdempotencyKey, IndexSet, Job, JobId, Lab, MachineRecord, Millis, Notification, OutboxKey,
+    PastUsage, Queue, QueueName, Removal, Rules, Secret, SecretId, ShareKey, Task, TaskId,
+    Timestamp, Token, TokenName, Usage, UserName, Worker, WorkerId, is_default,
 };
 use crate::state::{Change, KeyUse, Table, blob_index::BlobIndex, feed::Feed, indexes::Indexes};
 
@@ -106,6 +106,11 @@ pub struct Counters {
     /// old backup would expire as soon as it was restored.
     #[serde(default, skip_serializing_if = "is_default")]
     pub retention_restarted_at: Timestamp,
+    /// The total time that has not counted towards retention periods, such as shutdowns. It is already subtracted from
+    /// `retention_restarted_at` and from the times in [`State::retained_jobs`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[doc(hidden)]
+    pub retention_lag: Millis,
     /// The id of the key that encrypts the secrets. `None` until the first secret is set.
     #[serde(default, skip_serializing_if = "is_default")]
     pub secret_key: Option<String>,

@@ -16,6 +16,7 @@ mod notify_query;
 mod projection;
 mod query;
 mod refusal;
+mod retention;
 mod shares;
 mod table;
 mod usage;

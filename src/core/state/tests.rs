@@ -16,6 +16,7 @@ mod notify;
 mod prefetch;
 mod remote;
 mod results;
+mod retention;
 mod scale;
 mod shares;
 mod sleep;

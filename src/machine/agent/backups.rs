@@ -64,7 +64,7 @@ impl Backups {
                 .is_none_or(|it| it.at.elapsed() >= it.pause.min(every.to_duration()))
             && self.newest().is_none_or(|at| wall_clock().since(at) >= every)
         {
-            let task = drigs_client::spawn(take(self.layout.clone(), cluster.clone()));
+            let task = drigs_client::spawn(take(self.layout.clone(), cluster.clone(), every));
             self.running = Some(AbortOnDropHandle::new(task));
         }
     }
@@ -91,7 +91,7 @@ impl Backups {
     }
 }
 
-async fn take(layout: Layout, cluster: Cluster) -> anyhow::Result<()> {
+async fn take(layout: Layout, cluster: Cluster, every: Millis) -> anyhow::Result<()> {
     let draft = layout.backups().join(".draft");
     create_dir(&layout.backups(), Readers::Owner)?;
     remove(&draft)?;
@@ -113,8 +113,18 @@ async fn take(layout: Layout, cluster: Cluster) -> anyhow::Result<()> {
     let path = layout.backups().join(name + suffix);
     rename(&draft, &path)?;
     info!(path = %path.display(), "saved a backup");
-    list(&layout, suffix).iter().rev().skip(KEPT).try_for_each(|(_, old)| remove(old))?;
+    let (times, paths): (Vec<_>, Vec<_>) = list(&layout, suffix).into_iter().unzip();
+    paths.iter().take(outdated(&times, every)).try_for_each(|old| remove(old))?;
     result.context(Incomplete)
+}
+
+/// Returns how many of the backups, oldest first, are no longer kept. One that follows a gap, as after a shutdown or a jump of the
+/// clock, displaces no other.
+fn outdated(times: &[Timestamp], every: Millis) -> usize {
+    let is_regular =
+        |index: &usize| times[*index].since(times[index - 1]).0 < every.0.saturating_mul(2);
+    let oldest_kept = (1..times.len()).rev().filter(is_regular).nth(KEPT - 1);
+    oldest_kept.unwrap_or(0).max(times.len().saturating_sub(2 * KEPT))
 }
 
 /// Deletes old backups, but never the newest, until the next one fits.
@@ -147,4 +157,29 @@ fn list(layout: &Layout, suffix: &str) -> Vec<(Timestamp, PathBuf)> {
     let mut found: Vec<_> = entries.filter_map(dated).filter(|it| it.0 <= wall_clock()).collect();
     found.sort();
     found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// ossobv/planb#16: the first backup after a pause deleted the older ones.
+    #[test]
+    fn a_backup_after_a_gap_displaces_none() {
+        let cases: [(&[u64], usize); 6] = [
+            (&[1, 2, 3], 0),
+            (&[1, 2, 3, 4], 1),
+            (&[1, 2, 3, 100], 0),
+            (&[1, 2, 3, 100, 101], 1),
+            (&[3, 100, 101, 102, 103], 2),
+            (&[10, 20, 30, 40, 50, 60, 70], 1),
+        ];
+        for (days, expected) in cases {
+            assert_eq!(
+                outdated(&Vec::from_iter(days.iter().copied().map(Timestamp)), Millis(1)),
+                expected,
+                "{days:?}"
+            );
+        }
+    }
 }

@@ -83,7 +83,6 @@ const REPORTS_PER_LEASE: u32 = 8;
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(45);
 /// Until the leader learns that a setup has ended, it may tell the attempt to give way.
 const SETUP_POLL_INTERVAL: Duration = Duration::from_millis(200);
-const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs a worker until the `shutdown` token is cancelled. Its jobs keep running afterwards.
 ///
@@ -266,7 +265,7 @@ impl Agent {
         let lease = welcome.lease.to_duration();
         let mut heartbeat = tokio::time::interval(lease / REPORTS_PER_LEASE);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut prune = tokio::time::interval(PRUNE_INTERVAL);
+        let mut prune = tokio::time::interval(runner::cleanup::PRUNE_INTERVAL.to_duration());
         let mut setups = tokio::time::interval(SETUP_POLL_INTERVAL);
         setups.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut unacked = VecDeque::new();

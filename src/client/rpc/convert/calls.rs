@@ -255,7 +255,10 @@ enumeration!(WaitReason {
     Starting,
 });
 message!((JobId, Consistency) <=> GetJobRequest { job where is_set, stale });
-message!(JobDetail <=> JobDetail { job, spec, waits_for, held_by, task_list, at });
+message!(JobDetail <=> JobDetail {
+    job, spec, waits_for, held_by, task_list, at,
+    expires_at: expires_at_ms,
+});
 message!(TaskFilter + Consistency <=> ListTasksRequest {
     job where is_set,
     index, states, after,

@@ -152,6 +152,7 @@ impl JobQueries {
             spec: job.spec.without_file_contents(),
             waits_for: job.blocking_jobs().into_iter().collect(),
             held_by: job.hold.as_ref().map(|hold| hold.by.clone()),
+            expires_at: self.replica.raft.read(|state| state.expires_at(id, now)),
             task_list,
             at: Some(at),
         })

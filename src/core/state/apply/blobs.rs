@@ -2,7 +2,8 @@
 
 use crate::level::{OVERLAP_LEVEL, PROTECTION_LEVEL, WORKER_FAULTS_LEVEL};
 use crate::model::{
-    BlobChange, BlobCommit, BlobKey, BlobKind, BlobRef, Bytes, Hold, JobId, TreeRef, UserName,
+    BlobChange, BlobCommit, BlobKey, BlobKind, BlobRef, Bytes, EventKind, Hold, JobId, Note,
+    TreeRef, UserName,
 };
 use crate::state::{Outcome, Rejection, State};
 
@@ -26,14 +27,7 @@ impl State {
                     self.mark_deleted(job);
                 }
             }
-            BlobChange::Expire { job } => {
-                let finished_at = self.retained_jobs.get(&job);
-                if finished_at.is_some_and(|at| self.is_past_retention(*at, self.now()))
-                    && self.consumer_of(job).is_none()
-                {
-                    self.delete_blobs(job, None);
-                }
-            }
+            BlobChange::Expire { job } => self.expire_blobs(job),
             BlobChange::AdvanceGcEpoch { from } => {
                 self.check_gc_epoch(Some(from))?;
                 self.counters.gc_epoch += 1;
@@ -131,6 +125,28 @@ impl State {
         }
     }
 
+    /// Deletes the job's uploads if they are due, and otherwise does nothing.
+    fn expire_blobs(&mut self, job: JobId) {
+        let is_due =
+            self.retained_jobs.get(&job).is_some_and(|at| self.is_past_retention(*at, self.now()));
+        if !is_due || self.consumer_of(job).is_some() {
+            return;
+        }
+        self.delete_blobs(job, None);
+        if self.counters.feature_level >= crate::level::RETENTION_LEVEL
+            && !self.retained_jobs.contains(&job)
+        {
+            let text = format!(
+                "job {job}: its stored data was deleted after the retention period of {}",
+                self.settings().retention
+            );
+            self.emit(
+                Some(job),
+                EventKind::Other(Note { job: Some(job), ..Note::new("EXPIRED", text) }),
+            );
+        }
+    }
+
     fn delete_blobs(&mut self, job: JobId, kind: Option<BlobKind>) {
         let keys: Vec<BlobKey> =
             self.blobs_of(job, kind).take(MAX_DELETED).map(|(key, _)| *key).collect();
@@ -167,7 +183,7 @@ impl State {
     /// Starts the retention period for the uploads of a job that has just finished.
     pub(super) fn start_retention(&mut self, job: JobId) {
         if self.blobs_of(job, None).next().is_some() {
-            let now = self.now();
+            let now = self.retention_time(self.now());
             self.retained_jobs.insert(job, now);
             self.blob_index.retained.insert((now, job));
         }

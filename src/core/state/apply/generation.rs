@@ -48,7 +48,8 @@ impl State {
         }
         if counters.feature_level >= REMOTE_LEVEL {
             counters.gc_epoch += GC_EPOCHS_SKIPPED;
-            counters.retention_restarted_at = now;
+            counters.retention_restarted_at =
+                crate::model::Timestamp(now.0 - counters.retention_lag.0);
         }
         counters.jobs_submitted = next;
         counters.adopted_cluster = adopted.or(counters.adopted_cluster.take());

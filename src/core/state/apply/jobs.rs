@@ -8,8 +8,8 @@ use std::{
 
 use crate::level::NAMED_DEPENDENCIES;
 use crate::level::{
-    FIRST_LEVEL, PER_USER_KEYS, PROTECTION_LEVEL, REQUEUE_DEPENDENCIES, REQUEUE_FILES, RULES,
-    SHARED_CLUSTER_LEVEL, WORKER_TIMES,
+    FIRST_LEVEL, PER_USER_KEYS, PROTECTION_LEVEL, REQUEUE_DEPENDENCIES, REQUEUE_FILES,
+    RETENTION_LEVEL, RULES, SHARED_CLUSTER_LEVEL, WORKER_TIMES,
 };
 use crate::model::{
     Attempt, AttemptId, Collect as _, DEFAULT_FAILOVER, DependencyKind, EndReason, Ending,
@@ -582,6 +582,13 @@ impl State {
         }
         if self.counters.feature_level == FIRST_LEVEL && level >= PROTECTION_LEVEL {
             self.counters.rules.settings.protection = true;
+        }
+        // It is unknown for how long the cluster has worked since these jobs finished.
+        if self.counters.feature_level < RETENTION_LEVEL
+            && level >= RETENTION_LEVEL
+            && !self.retained_jobs.is_empty()
+        {
+            self.counters.retention_restarted_at = self.now();
         }
         self.counters.feature_level = level;
         Ok(vec![Event::FeatureLevelRaised(level)])

@@ -42,6 +42,7 @@ impl State {
 
     /// Advances the state's clock monotonically and expires old idempotency keys.
     pub fn advance(&mut self, at: Timestamp) {
+        self.counters.retention_lag = self.retention_lag(at);
         self.counters.now = self.counters.now.max(at);
         self.expire_keys();
     }

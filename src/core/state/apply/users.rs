@@ -113,6 +113,7 @@ fn remove_from_counters(counters: &mut Counters, user: UserName) {
         gc_epoch: _,
         renewal_version: _,
         retention_restarted_at: _,
+        retention_lag: _,
         secret_key: _,
         notifications: _,
         task_numbers: _,

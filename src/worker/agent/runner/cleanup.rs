@@ -15,6 +15,7 @@ use drigs_core::model::{Assignment, AttemptId, IndexSet, Millis};
 #[derive(Default)]
 pub struct Cleaner {
     sweeper: Option<JoinHandle<()>>,
+    pruned_at: Option<BootTime>,
     trimmer: Option<JoinHandle<()>>,
     /// When the worker first saw VRAM held by a process whose job is not running here. `None` while there is no such process.
     leak_since: Option<BootTime>,
@@ -27,6 +28,8 @@ pub struct Cleaner {
 /// A deletion is reported for four leases, which outlasts a change of leader.
 const REPORTED_HEARTBEATS: u32 = 32;
 const MAX_DELETIONS: usize = 64;
+/// A connected worker prunes at this interval. A longer pause, such as an outage, counts only this much towards `--keep-output`.
+pub const PRUNE_INTERVAL: Millis = Millis::from_secs(60);
 
 /// How long the worker keeps trying, once per GPU poll, to kill a process that a finished job left holding VRAM. Must exceed ten
 /// seconds, the time for which the processes of a job that has just finished are left alone.
@@ -34,9 +37,11 @@ const URGENT_PERIOD: Millis = Millis::from_secs(20);
 
 impl Cleaner {
     pub fn prune(&mut self, dir: &DataDir, groups: &Arc<Groups>, retention: Retention) {
-        let data_dir = dir.clone();
+        let (data_dir, now) = (dir.clone(), BootTime::now());
+        let elapsed =
+            now.since(self.pruned_at.replace(now).unwrap_or(now)).min(PRUNE_INTERVAL).to_duration();
         spawn_blocking(move || {
-            if let Err(error) = attempt_dir::prune(&data_dir, &retention) {
+            if let Err(error) = attempt_dir::age_and_prune(&data_dir, &retention, elapsed) {
                 warn!(%error, "cannot remove expired job output");
             }
         });

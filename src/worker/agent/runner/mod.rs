@@ -1,7 +1,7 @@
 //! Starts and stops attempts on this worker, following the leader's assignments and local events such as job exits. Does not talk
 //! to the controllers.
 
-mod cleanup;
+pub mod cleanup;
 mod peers;
 mod removals;
 mod setup;

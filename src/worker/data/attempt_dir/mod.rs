@@ -8,8 +8,8 @@
 //!   agent.sock              notifications from shims to the agent
 //!   launcher.sock .log      socket and log of the process that forks shims
 //!   cache/                  downloaded chunks
-//!   caches/ datasets/       each user's packages and models, and datasets; see `project::cache`
-//!   images/                 unpacked images for Apptainer; see `project::images`
+//!   caches/ datasets/       each user's packages and models, and datasets; see `cache`
+//!   images/                 unpacked images for Apptainer; see `shim::setup::images`
 //!   staging/12.0.1-…/       an attempt's directory while its data is downloaded
 //!   tasks/                  synced checkpoints of running attempts, if /var/tmp is on another file system
 //!   attempts/12.0.1/        one per attempt whose result is not committed yet
@@ -35,6 +35,7 @@
 //!     output.head           by the shim: the beginning of an output that exceeded its limit
 //!     exit.json             by the shim: the exit status and any remaining processes
 //!   finished/12.0.1/        result committed; kept until the output expires
+//!   ages.json               how long the worker has been connected since each of those was archived
 //!   deleted/12.0.1          an empty marker for a deleted only copy, until the leader has been told; see `room`
 //! ```
 //!
@@ -63,7 +64,7 @@ pub(crate) use self::{
     files::{allow_traversal, create_owned_dir},
     layout::CHECKPOINTS,
     record::{Scratch, TMP_LINK, outcome_now},
-    retention::{Archived, KEEP, delete_jobs, remove_tmp},
+    retention::{Archived, KEEP, age_and_prune, delete_jobs, remove_tmp},
 };
 pub use crate::system::files::create_private;
 pub(crate) use crate::system::tree::remove as remove_tree;

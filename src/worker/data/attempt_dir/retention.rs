@@ -1,12 +1,13 @@
 //! Removes the directories of finished attempts, according to a retention policy or at a user's request.
 
-use std::{fs, io, path::Path, time::Duration};
+use std::time::{Duration, SystemTime};
+use std::{collections::BTreeMap, fs, io, io::Write as _, path::Path};
 
 use tracing::warn;
 
 use super::record::TMP_LINK;
 use super::{AttemptDir, DataDir};
-use crate::system::{space::Amount, tree};
+use crate::system::{files::create_private, space::Amount, tree};
 use drigs_core::model::{AttemptId, IndexSet, Sort as _};
 
 /// Limits on the number, size and age of the finished attempts whose output a worker keeps. The newest are kept.
@@ -29,17 +30,50 @@ impl Default for Retention {
 pub struct Archived {
     pub dir: AttemptDir,
     pub age: Duration,
+    modified: SystemTime,
     pub size: Amount,
 }
 
 /// Name of an empty file that marks an attempt whose results could not be uploaded.
 pub const KEEP: &str = "keep";
+/// The file in the data directory with the modification time and counted age of each finished attempt's directory.
+const AGES: &str = "ages.json";
 
 /// Deletes the directories of finished attempts that exceed the `retention` limits. Only the age limits an attempt whose results are
 /// not stored, or that DRIGS stopped. Returns the number deleted.
 pub fn prune(dir: &DataDir, retention: &Retention) -> io::Result<usize> {
-    let mut archived = Archived::list(dir)?;
-    archived.order_by_key(|archived| archived.age);
+    Ok(remove_excess(Archived::list(dir)?, retention))
+}
+
+/// Like [`prune`], but ages do not come from the wall clock. Each call adds `elapsed` to those of the attempts that the last call saw.
+pub(crate) fn age_and_prune(
+    dir: &DataDir,
+    retention: &Retention,
+    elapsed: Duration,
+) -> io::Result<()> {
+    let path = dir.root().join(AGES);
+    // If the file is lost, ages start again, which only keeps data longer.
+    let known: BTreeMap<String, (SystemTime, Duration)> =
+        serde_json::from_slice(&fs::read(&path).unwrap_or_default()).unwrap_or_default();
+    let (mut archived, mut ages) = (Archived::list(dir)?, BTreeMap::new());
+    for it in &mut archived {
+        let name = it.dir.path().file_name().unwrap_or_default().to_string_lossy().into_owned();
+        // After a restore, another attempt can have the same name.
+        let same = known.get(&name).filter(|(modified, _)| *modified == it.modified);
+        it.age = same.map_or(Duration::ZERO, |(_, age)| age.saturating_add(elapsed));
+        ages.insert(name, (it.modified, it.age));
+    }
+    remove_excess(archived, retention);
+    if ages == known {
+        return Ok(());
+    }
+    let draft = path.with_extension("draft");
+    create_private(&draft)?.write_all(&serde_json::to_vec(&ages)?)?;
+    fs::rename(draft, path)
+}
+
+fn remove_excess(mut archived: Vec<Archived>, retention: &Retention) -> usize {
+    archived.order_by_key(|it| (it.age, std::cmp::Reverse(it.modified)));
     let (mut kept, mut bytes, mut removed) = (0, 0, 0);
     for archived in archived {
         remove_tmp(archived.dir.path());
@@ -53,7 +87,7 @@ pub fn prune(dir: &DataDir, retention: &Retention) -> io::Result<usize> {
             (kept, bytes) = (kept + 1, bytes + archived.size.bytes);
         }
     }
-    Ok(removed)
+    removed
 }
 
 /// Deletes the directories of all finished attempts of the jobs with these ids. Blocks.
@@ -84,10 +118,11 @@ impl Archived {
         let all = fs::read_dir(dir.finished())?.map(|entry| {
             let path = entry?.path();
             // The directory last changes when the attempt ends, or just after that.
-            let age = fs::metadata(&path)?.modified()?.elapsed().unwrap_or_default();
+            let modified = fs::metadata(&path)?.modified()?;
+            let age = modified.elapsed().unwrap_or_default();
             // A directory that cannot be measured must not keep the others from being deleted.
             let size = tree::usage(&path).unwrap_or_default();
-            Ok(Archived { dir: AttemptDir::at(path), age, size })
+            Ok(Archived { dir: AttemptDir::at(path), age, modified, size })
         });
         all.filter(|it| !it.as_ref().is_err_and(is_gone)).collect()
     }

@@ -9,7 +9,9 @@ use std::{
 use tempfile::TempDir;
 
 use super::*;
-use crate::data::attempt_dir::{Ended, Exit, KEEP, Retention, StopCause, Stopped, prune};
+use crate::data::attempt_dir::{
+    Ended, Exit, KEEP, Retention, StopCause, Stopped, age_and_prune, prune,
+};
 use crate::data::settings::setup::Entry;
 use drigs_core::model::{Bytes, EndReason, Timestamp};
 
@@ -105,6 +107,27 @@ fn what_drigs_stopped_is_exempt_from_the_size_limits() {
     finished(&dir, 2, Some(StopCause::Intent(EndReason::User)));
     assert_eq!(prune(&dir, &Retention { count: 0, ..Retention::default() }).unwrap(), 2);
     assert!(stopped.iter().all(|it| it.exists()));
+}
+
+/// netdata/netdata#4109 and mobius-home/mobius#120: data with a date in the future was deleted, or never expired.
+#[test]
+fn finished_attempts_age_only_while_the_worker_counts() {
+    let ((_root, dir), day) = (data_dir(), Duration::from_secs(86_400));
+    let set_date = |job, date| {
+        File::open(dir.finished().join(format!("{job}.0.1"))).unwrap().set_modified(date).unwrap()
+    };
+    let files = [1, 2, 3].map(|job| finished(&dir, job, None));
+    let kept_after = |days| {
+        age_and_prune(&dir, &Retention::default(), day * days).unwrap();
+        files.each_ref().map(|it| it.exists())
+    };
+    set_date(1, SystemTime::now() - day * 365);
+    set_date(2, SystemTime::now() + day * 365);
+    fs::write(dir.root().join("ages.json"), "{\"1.0.1\":").unwrap();
+    assert_eq!([kept_after(30), kept_after(7)], [[true; 3]; 2]);
+    // Another attempt has taken the name.
+    set_date(3, SystemTime::now() + day);
+    assert_eq!(kept_after(1), [false, false, true]);
 }
 
 /// google/wireit#1481: an entry that is needed, but not read, must not count as old.
