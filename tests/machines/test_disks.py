@@ -35,6 +35,7 @@ class Disks(MachinesTest):
         self.stopped("mkdir -p ~/.cache/huggingface; " + careless.keep_filling("~/.cache/huggingface/model", 600))
 
         self.assertEqual(bob.drigs("events", "--job", filler).stdout.count("FILES_DELETED"), 1)
+        self.assertNotIn("files remain", " ".join(bob.drigs("explain", filler).stdout.split()))
         self.assertIn("its files were deleted early", bob.drigs("inspect", filler).stdout)
 
         a.wait_for_status(r"drigs-bob has \d+M in /var/lib/drigs-users/drigs-bob/.cache/huggingface")

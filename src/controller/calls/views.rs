@@ -125,12 +125,17 @@ pub fn task_counts(counts: TaskCounts) -> TaskCountsView {
     }
 }
 
-/// Removes from `text` the worker's advice on where the job's files are, if their owner has deleted them since.
+/// Removes from `text` the worker's advice on where the job's files are, if their owner or the worker has deleted them since.
 pub fn correct_file_advice(state: &State, job: JobId, text: &mut String) {
-    if u32::try_from(job.0).is_ok_and(|it| state.counters.deleted_jobs.contains(it))
-        && let Some(start) = text.find(Ending::FILES_REMAIN)
+    let Some(start) = text.find(Ending::FILES_REMAIN) else { return };
+    let end = text[start..].find("; ").map_or(text.len(), |length| start + length);
+    let warning = state.jobs.get(&job).and_then(|it| it.warning.as_deref());
+    // The advice has the path of the attempt's directory, which is named by its id.
+    let was_evicted = text[start..end].split('/').filter_map(|it| it.parse().ok()).any(|attempt| {
+        state.workers.values().any(|it| warning == Some(&Job::deletion_notice(attempt, &it.name)))
+    });
+    if was_evicted || u32::try_from(job.0).is_ok_and(|it| state.counters.deleted_jobs.contains(it))
     {
-        let end = text[start..].find("; ").map_or(text.len(), |length| start + length);
         text.replace_range(start..end, "the job's files were deleted");
     }
 }

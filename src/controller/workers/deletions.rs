@@ -19,8 +19,11 @@ pub fn commands(
         let command = Command::RecordDeletion { attempt: *attempt, worker };
         let text = raft.read(|state| {
             let name = &state.workers.get(&worker)?.name;
-            (state.counters.feature_level >= command.level())
-                .then(|| Job::deletion_notice(*attempt, name))
+            let text = Job::deletion_notice(*attempt, name);
+            // Unlike the recent events, the job's warning survives a restart.
+            let warning = state.jobs.get(&attempt.task.job).and_then(|it| it.warning.as_deref());
+            (state.counters.feature_level >= command.level() && warning != Some(&text))
+                .then_some(text)
         })?;
         let is_same =
             |it: &ClusterEvent| matches!(&it.what, EventKind::Other(note) if note.text == text);

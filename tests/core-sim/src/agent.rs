@@ -440,10 +440,22 @@ impl World {
                 self.tell_agent(number, attempt, Event::Finished(outcome))
             }
             Action::Archive => {
-                self.machines[number].disk.results.remove(&attempt);
+                let disk = &mut self.machines[number].disk;
+                disk.archived.extend(disk.results.remove_entry(&attempt));
                 return false;
             }
-            Action::Account => unreachable!("{attempt}: nothing is recovered"),
+            Action::Account => {
+                let disk = &mut self.machines[number].disk;
+                let report = disk
+                    .archived
+                    .remove(&attempt)
+                    .expect("only attempts with a result are reinstated");
+                let Phase::Ended(outcome) = report.phase.clone() else {
+                    unreachable!("only ends are stored")
+                };
+                disk.results.insert(attempt, report);
+                self.tell_agent(number, attempt, Event::Finished(outcome));
+            }
         }
         true
     }

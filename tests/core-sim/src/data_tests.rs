@@ -67,6 +67,11 @@ fn only_copies_stay_tasks_finish_and_loans_end() {
 }
 
 #[test]
+fn an_attempt_can_be_reinstated_after_its_worker_archived_it() {
+    assert!(run(400, None, false).contains_key("late result"));
+}
+
+#[test]
 fn planted_faults_are_found() {
     for (plant, check, known) in PLANTS {
         let finds = |seed: &u64| {

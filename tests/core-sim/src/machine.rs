@@ -48,6 +48,7 @@ pub struct Machine {
 pub struct Disk {
     pub stamp: AssignmentStamp,
     pub results: BTreeMap<AttemptId, AttemptReport>,
+    pub archived: BTreeMap<AttemptId, AttemptReport>,
     /// Send time of the latest answered report since boot, by this machine's clock.
     pub contact: Option<u64>,
     /// Send time of the latest granted renewal since boot, by this machine's clock.

@@ -329,12 +329,10 @@ impl Runner {
         for attempt in self.attempts.unassigned() {
             if !self.dir().attempt(attempt).must_be_killed() {
                 self.send(attempt, lifecycle::Event::Stop(StopCause::NotOurs)).await;
+                let (stage, dir) = (self.attempts.stage(attempt), self.dir().attempt(attempt));
                 // An attempt without a directory has no shim that could resume it.
-                is_delivered &=
-                    matches!(
-                        self.attempts.stage(attempt),
-                        Stage::Executing { is_stopping: true, .. }
-                    ) || self.dir().attempt(attempt).path().try_exists().is_ok_and(|it| !it);
+                is_delivered &= matches!(stage, Stage::Executing { is_stopping: true, .. })
+                    || dir.path().try_exists().is_ok_and(|it| !it);
             }
         }
         is_delivered
@@ -481,7 +479,11 @@ impl Runner {
         match failure {
             Failure::Job(message) => outcome_now(EndReason::StartFailed, &message),
             Failure::Cluster(message) => outcome_now(EndReason::NodeLost, &message),
-            Failure::NoRoom(message) => {
+            Failure::NoRoom(cause) => {
+                let name = &self.config.name;
+                let message = format!(
+                    "{cause}; worker {name} cannot make room for all of the job's data, so free space there, for example with `drigs storage delete JOB`"
+                );
                 Ending { lacks_room: true, ..outcome_now(EndReason::NodeLost, &message) }
             }
             Failure::Worker(message) => {
@@ -668,12 +670,8 @@ impl Runner {
     fn archive(&mut self, attempts: Vec<AttemptId>) {
         attempts.iter().for_each(|attempt| _ = self.metrics.remove(*attempt));
         let forget = self.supervisor.forget(attempts.clone());
-        drigs_client::spawn(cleanup::archive(
-            forget,
-            attempts,
-            self.dir().clone(),
-            self.builder.groups.clone(),
-        ));
+        let (dir, groups) = (self.dir().clone(), self.builder.groups.clone());
+        drigs_client::spawn(cleanup::archive(forget, attempts, dir, groups));
     }
 
     /// Stops all attempts as preempted, because the machine will shut down after the time `left`. Does not wait for the
