@@ -16,7 +16,7 @@ const PURE: &[&str] = &[
     "controller/workers/lease.rs",
     "controller/workers/readings.rs",
     "controller/workers/failover.rs",
-    "worker/agent/reconcile.rs",
+    "worker/agent/attempts",
 ];
 
 const MAX_LINES: usize = 800;

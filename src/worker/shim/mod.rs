@@ -22,7 +22,7 @@ mod reuse;
 mod scope;
 mod scratch;
 pub(super) mod script;
-mod setup;
+pub(crate) mod setup;
 mod shutdown;
 pub(crate) mod start;
 mod stdio;

@@ -99,7 +99,7 @@ pub struct Shim {
     /// The locks that keep the job's caches from being evicted.
     _cache_locks: Vec<File>,
     masker: Option<Masker>,
-    /// How long the job's [setup](crate::shim::setup) took, without pauses. `None` while it lasts.
+    /// How long the job's [setup] took, without pauses. `None` while it lasts.
     setup_time: Option<Millis>,
     /// How many of the job's main processes (one per rank) had exited at the last check. Used to notice new exits.
     exits_seen: usize,

@@ -42,7 +42,7 @@ pub enum Stage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     Starting,
-    /// See [`crate::shim::setup`].
+    /// See `shim::setup`.
     Setup,
     Command,
 }

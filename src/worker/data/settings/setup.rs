@@ -9,7 +9,7 @@ use drigs_core::model::{CudaVersion, Dataset, Environment, GitState, Gpu, Millis
 
 /// The subdirectory of an attempt's directory that holds its environment. It is deleted when the attempt is archived.
 pub const ENV_DIR: &str = "env";
-/// The directory beside [`ENV_DIR`] with the job's changes to it; see [`overlay`](crate::shim::setup::overlay).
+/// The directory beside [`ENV_DIR`] with the job's changes to it; see `shim::setup::overlay`.
 pub const CHANGES_DIR: &str = "env-changes";
 /// An empty file in an attempt's directory, which the shim creates when the setup has ended.
 pub const SETUP_DONE: &str = "setup-done";
@@ -65,7 +65,7 @@ pub struct LocalDataset {
     pub(crate) owner: Option<Account>,
 }
 
-/// A directory that is kept between jobs; see [`cache`](crate::data::cache).
+/// A directory that is kept between jobs; see `data::cache`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Entry(pub(crate) PathBuf);

@@ -26,9 +26,9 @@ use crate::data::settings::setup::{JobDirs, SETUP_DONE, Setup};
 use crate::data::{cache, results};
 use drigs_core::model::submit_context::Variables;
 
-/// The file in [`ENV_DIR`] with the outcome of the build, for the attempt's other processes.
+/// The file in [`Setup::dir`] with the outcome of the build, for the attempt's other processes.
 const OUTCOME: &str = "outcome.json";
-/// The file beside [`ENV_DIR`] that the building process locks. A lock inside would not hold across the [`overlay`].
+/// The file beside [`Setup::dir`] that the building process locks. A lock inside would not hold across the [`overlay`].
 const LOCK: &str = "setup.lock";
 
 /// Creates the directories of a starting attempt. Returns the locks that keep its caches from being evicted.
