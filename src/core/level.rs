@@ -37,7 +37,8 @@
 ///   early deletion of files is an event.
 /// - 22: a task that finds no disk space tries each worker, and then waits. An attempt that gives way says to whom. A shutdown or a
 ///   jump of the clock does not count towards the retention period, and an expiry is an event.
-pub const FEATURE_LEVEL: u32 = 22;
+/// - 23: every write has an idempotency key, and cluster time can be set back. A lab records its users' writes and revoked logins.
+pub const FEATURE_LEVEL: u32 = 23;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
 /// applies each entry under the same rules.
@@ -139,3 +140,9 @@ pub const STAGES_LEVEL: u32 = 21;
 pub const WAITING_LEVEL: u32 = 22;
 /// First feature level at which uploads age only while the cluster works.
 pub const RETENTION_LEVEL: u32 = 22;
+/// First feature level at which every write of a client has an idempotency key.
+pub const WRITE_KEYS: u32 = 23;
+/// First feature level at which cluster time can be set back.
+pub const CLOCK_RESET_LEVEL: u32 = 23;
+/// First feature level with the records that protect a lab's work and removals from a rebuild.
+pub const REBUILDS_LEVEL: u32 = 23;

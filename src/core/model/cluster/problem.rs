@@ -39,6 +39,8 @@ named_enum! {
         Removal = "removal",
         /// A job avoids a worker on which its tasks fail quickly.
         Failures = "failures",
+        /// A machine's clock, or cluster time, is wrong.
+        Clock = "clock",
     }
 }
 
