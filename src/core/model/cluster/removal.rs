@@ -7,8 +7,10 @@ use crate::model::{Timestamp, UserName, WorkerId};
 /// The latest removal of a user with some name. Workers delete that user's data when they learn of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removal {
+    /// Identifies the removal. The removed user's datasets are not later than this, and the next person's are, even if cluster time
+    /// was set back.
     pub at: Timestamp,
-    /// The newest worker at that time. A later one has only the data of the next person with the name.
+    /// The newest worker at that time. A later one has that user's data only if it was in the cluster before, under another id.
     pub last_worker: WorkerId,
 }
 

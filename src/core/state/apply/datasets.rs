@@ -117,7 +117,8 @@ impl State {
             self.datasets.delete(deleted);
         }
         let id = DatasetId { owner, name, version: last.map_or(1, |(id, _)| id.version + 1) };
-        let dataset = Dataset { id: id.clone(), source, shared, created_at: self.now() };
+        let created_at = self.now_after_removal(&id.owner);
+        let dataset = Dataset { id: id.clone(), source, shared, created_at };
         self.datasets.insert(id, DatasetRecord { key, dataset: Some(dataset) });
         Ok(())
     }

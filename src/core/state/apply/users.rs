@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::model::{Collect as _, Grant, JobId, Removal, Rules, Settings, UserName, WorkerId};
+use crate::level::CLOCK_RESET_LEVEL;
+use crate::model::{
+    Collect as _, Grant, JobId, Removal, Rules, Settings, Timestamp, UserName, WorkerId,
+};
 use crate::state::{Conflict, Counters, Event, Outcome, Rejection, State, Table};
 
 /// Maximum number of one user's unfinished jobs under [protection](Settings::protection). Every controller keeps them in memory, so
@@ -25,11 +28,23 @@ impl State {
         }
     }
 
+    /// Returns cluster time, or else the first time after the last [removal](Removal::at) of a user with this name.
+    pub(super) fn now_after_removal(&self, user: &UserName) -> Timestamp {
+        let last = self.counters.removed_users.get(user);
+        let last = last.filter(|_| self.counters.feature_level >= CLOCK_RESET_LEVEL);
+        self.now().max(Timestamp(last.map_or(0, |it| it.at.0.saturating_add(1))))
+    }
+
     /// This is the list of what a user owns. Its patterns name every field, so a new kind of data does not compile until it is here.
     pub(super) fn remove_user(&mut self, user: UserName) -> Outcome {
         if self.indexes.unfinished.contains_key(&user) {
             return Err(Conflict::UserHasJobs(user).into());
         }
+        let own = self.all_datasets().filter(|it| it.id.owner == user).map(|it| it.created_at);
+        let at = match self.counters.feature_level >= CLOCK_RESET_LEVEL {
+            true => own.fold(self.now_after_removal(&user), Ord::max),
+            false => self.now(),
+        };
         let State {
             jobs,
             blobs,
@@ -85,7 +100,7 @@ impl State {
             destinations.insert(name, destination);
         }
         new_removals.push((user.clone(), JobId(counters.jobs_submitted)));
-        remove_from_counters(counters, user);
+        remove_from_counters(counters, user, at);
         blobs.into_iter().for_each(|key| self.delete_blob(key));
         let mut events = self.retire_jobs(jobs);
         events.extend([Event::TokensChanged, Event::RulesChanged]);
@@ -93,13 +108,13 @@ impl State {
     }
 }
 
-fn remove_from_counters(counters: &mut Counters, user: UserName) {
+fn remove_from_counters(counters: &mut Counters, user: UserName, at: Timestamp) {
     let Counters {
         rules: Rules { users, bookings, settings, policy: _ },
         model_owners,
         removed_users,
-        now,
         workers_registered,
+        now: _,
         jobs_submitted: _,
         tasks_completed: _,
         tasks_failed: _,
@@ -138,7 +153,7 @@ fn remove_from_counters(counters: &mut Counters, user: UserName) {
     for (owner, _) in model_owners.values_mut().filter(|(owner, _)| *owner == user) {
         *owner = Removal::former_name(&user);
     }
-    removed_users.insert(user, Removal { at: *now, last_worker: WorkerId(*workers_registered) });
+    removed_users.insert(user, Removal { at, last_worker: WorkerId(*workers_registered) });
 }
 
 /// Never leaves the list empty, because that can mean everyone.

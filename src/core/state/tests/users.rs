@@ -120,3 +120,20 @@ fn a_job_that_filled_a_disk_is_not_retried() {
     accept(&mut world, "job j retry 3; place 1.0 on a; end 1.0.1 DISK_FULL");
     assert!(world.state.jobs.get(&JobId(1)).unwrap().is_finished());
 }
+
+#[test]
+fn a_removal_separates_the_datasets_of_two_people_even_if_time_goes_back() {
+    let mut world = cluster();
+    accept(&mut world, "level 23; +100h");
+    let mut last = None;
+    for _ in 0..3 {
+        accept(&mut world, "dataset create ann web k command curl");
+        let created_at = world.state.all_datasets().next().map(|it| it.created_at);
+        world.now.0 -= 3_600_000;
+        world.state.counters.now = world.now;
+        accept(&mut world, "remove-user ann");
+        let at = world.state.counters.removed_users.values().next().map(|it| it.at);
+        assert!(last < created_at && created_at <= at, "{last:?} {created_at:?} {at:?}");
+        last = at;
+    }
+}
