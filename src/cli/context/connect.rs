@@ -89,7 +89,7 @@ pub struct Connection {
 impl Connection {
     /// Creates the API client. Fails if a controller address or the token is malformed.
     pub fn client(&self) -> Result<Client, Failure> {
-        Ok(Client::over(self.connector.clone(), self.client.clone())?)
+        Ok(Client::over(self.connector.clone(), self.client.clone())?.of_account())
     }
 
     pub fn connector(&self) -> &Connector {
@@ -110,7 +110,9 @@ impl Connection {
         let says = |text| failure.message.contains(text);
         let has_no_login =
             self.is_unconfigured() && (says("no controller reachable") || says("requires TLS"));
-        let advice = if has_no_login && std::env::var_os("SUDO_USER").is_some() {
+        let advice = if drigs_client::rpc::tls::blames_clock(&failure.message) {
+            ""
+        } else if has_no_login && std::env::var_os("SUDO_USER").is_some() {
             ". Your login does not apply here, so omit sudo"
         } else if has_no_login {
             ". If this is a lab's cluster, you are not logged in: run your `drigs login` line"
@@ -119,7 +121,7 @@ impl Connection {
         {
             ". If the lab has other machines or addresses now, ask an admin for a new login (`drigs user create NAME`); on one of its machines, `sudo drigs join` finds the cause"
         } else if is_status && says("no controller could answer") {
-            ". `--stale` shows the last known state. Start the missing machines; if they run, `sudo drigs join` there finds the cause; if they are gone for good, see `--recover` in `drigs help init`"
+            ". `--stale` shows the last known state. Start the missing machines; if they run, `sudo drigs join` there finds the cause; if they are gone for good, see `--recover` in `drigs help init`, which loses what only they have stored"
         } else {
             ""
         };
@@ -137,7 +139,7 @@ impl Connection {
     /// The address is malformed.
     pub fn client_for(&self, address: String) -> Result<Client, Failure> {
         let config = ClientConfig { controllers: vec![address], ..self.client.clone() };
-        Ok(Client::over(self.connector.clone(), config)?)
+        Ok(Client::over(self.connector.clone(), config)?.of_account())
     }
 }
 

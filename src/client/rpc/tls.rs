@@ -302,12 +302,41 @@ impl Tls {
                     let remedy = "check --tls-ca, and that any tunnel passes TLS through unchanged";
                     io::Error::new(error.kind(), format!("{error}; {remedy}"))
                 }
+                Some(rustls::Error::InvalidCertificate(CertificateError::NotValidYetContext {
+                    time,
+                    not_before,
+                })) => clock_error("not valid yet: it starts", *not_before, *time, ""),
+                Some(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext {
+                    time,
+                    not_after,
+                })) => clock_error("expired", *not_after, *time, ", or else renew the certificate"),
                 // Remove the prefix "other error" that rustls puts before a fingerprint mismatch.
                 Some(rustls::Error::Other(cause)) => io::Error::other(cause.to_string()),
                 _ => error,
             }
         })
     }
+}
+
+/// Part of each error about the dates of a certificate.
+const CLOCK_REMEDY: &str =
+    "if either machine's clock is wrong, run `sudo timedatectl set-ntp true` there";
+
+/// Whether an error's message says that a controller answered with a certificate whose dates do not fit the clock. Such a message
+/// includes its remedy.
+pub fn blames_clock(message: &str) -> bool {
+    message.contains(CLOCK_REMEDY)
+}
+
+fn clock_error(fault: &str, limit: UnixTime, now: UnixTime, other_remedy: &str) -> io::Error {
+    // Without seconds, because daemons log an error again when its text changes.
+    let [limit, now] = [limit, now].map(|it| {
+        let at = jiff::Timestamp::from_second(it.as_secs().cast_signed());
+        at.unwrap_or(jiff::Timestamp::MAX).strftime("%F %R UTC")
+    });
+    io::Error::other(format!(
+        "certificate {fault} at {limit}, and the clock here shows {now}; {CLOCK_REMEDY}{other_remedy}"
+    ))
 }
 
 /// Reads the client configuration from `DRIGS_TLS_CA`, for programs without a `--tls-ca` flag.

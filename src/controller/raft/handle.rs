@@ -65,6 +65,22 @@ impl Raft {
         self.inner.bootstrap_blocker.borrow().clone()
     }
 
+    /// Returns the error message for a call that finds no leader.
+    pub fn why_leaderless(&self) -> String {
+        let clock = self.status().members.into_iter().find_map(|member| {
+            let cause = self.inner.network.failures.get(member.id)?;
+            drigs_client::rpc::tls::blames_clock(&cause)
+                .then(|| format!("controller {} rejects {}: {cause}", self.id(), member.address))
+        });
+        let otherwise = "a majority of the controllers cannot reach each other";
+        format!("no leader: {}", clock.as_deref().unwrap_or(otherwise))
+    }
+
+    /// Returns the commands in the log after an index, committed or not.
+    pub(crate) async fn batches_after(&self, index: u64) -> Option<Vec<drigs_core::state::Batch>> {
+        self.inner.log.batches_after(index).await
+    }
+
     /// Returns the controller's data directory.
     pub fn dir(&self) -> &Path {
         self.inner.dir.path()

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use super::{Check, check::CONTROLLERS, local_worker};
 use drigs_client::api::{Api, ApiError, ClusterView, Consistency, ErrorKind, WorkerView};
+use drigs_client::rpc::tls::blames_clock;
 use drigs_core::model::{Problem, ProblemKind};
 
 const WORKER: &str = "worker";
@@ -22,8 +23,18 @@ impl Cluster {
     /// Checks the health of the controllers, and the status that they report for this machine's worker, `name`.
     pub async fn query(api: &dyn Api, name: String) -> Cluster {
         let answer = api.cluster().await;
-        let is_unknown = answer.is_err();
-        let check = answer.map_or_else(failed, |view| controllers(&view));
+        let is_unknown = answer.as_ref().is_err_and(|it| !blames_clock(&it.message));
+        let check = match answer {
+            // Only a call that needs the leader tries the other controllers.
+            Ok(view) if view.leader.is_none() => {
+                match api.status(Consistency::Linearizable).await {
+                    Err(error) if blames_clock(&error.message) => failed(error),
+                    Ok(_) | Err(_) => controllers(&view),
+                }
+            }
+            Ok(view) => controllers(&view),
+            Err(error) => failed(error),
+        };
         let is_down = check.status == super::Status::Error;
         let mut cluster = Cluster { checks: vec![check], is_unknown, ..Cluster::default() };
         if is_down {
@@ -72,6 +83,9 @@ impl Cluster {
 fn failed(error: ApiError) -> Check {
     let fix = match error.kind == ErrorKind::Denied {
         true => "set DRIGS_TOKEN_FILE to a file with a valid token",
+        false if blames_clock(&error.message) => {
+            "compare `date` on the machines, and correct the wrong clock"
+        }
         false => {
             "check that a majority of the controllers run, and that this machine can reach their port. `drigs login` or \
              DRIGS_CONTROLLERS names other controllers; `--local` skips this check"

@@ -6,6 +6,7 @@ use rand::RngExt;
 use tokio::time::Instant;
 
 use crate::api::{ApiError, ErrorKind, ErrorReason};
+use crate::rpc::tls::blames_clock;
 
 /// The failure of one try to call a controller, classified by whether a retry can help.
 #[derive(Debug)]
@@ -77,6 +78,11 @@ impl TryError {
 }
 
 impl FailedTry {
+    /// Whether the try shows that a controller runs at the address.
+    fn is_answer(&self) -> bool {
+        self.contact.is_answer() || blames_clock(&self.reason)
+    }
+
     /// Returns the controller's message if the try failed only because a worker is unreachable.
     fn worker_problem(&self) -> Option<&str> {
         (self.contact.reason() == Some(ErrorReason::WorkerUnreachable)).then_some(&self.reason)
@@ -140,7 +146,7 @@ impl Retries {
     pub(super) fn record(&mut self, latest: FailedTry) {
         match self.tried.iter_mut().find(|known| known.address == latest.address) {
             // The controller's earlier error is more informative than a timeout.
-            Some(last) if latest.contact == Contact::TimedOut && last.contact.is_answer() => {}
+            Some(last) if latest.contact == Contact::TimedOut && last.is_answer() => {}
             Some(last) => *last = latest,
             None => self.tried.push(latest),
         }
@@ -151,7 +157,7 @@ impl Retries {
             return ApiError::new(ErrorKind::Unavailable, format!("{cause}; see `drigs workers`"));
         }
         let reason = self.tried.first().map_or("", |it| &it.reason);
-        let agrees = |it: &FailedTry| it.contact.is_answer() && it.reason == reason;
+        let agrees = |it: &FailedTry| it.is_answer() && it.reason == reason;
         if self.tried.len() > 1 && self.tried.iter().all(agrees) {
             let message = format!("no controller could answer: {reason}");
             return ApiError::new(ErrorKind::Unavailable, message);
@@ -159,7 +165,7 @@ impl Retries {
         let tried: Vec<String> =
             self.tried.iter().map(|it| format!("{} ({})", it.address, it.reason)).collect();
         let tried = tried.join(", ");
-        let message = if self.tried.iter().any(|it| it.contact.is_answer()) {
+        let message = if self.tried.iter().any(FailedTry::is_answer) {
             format!("no controller could answer: tried {tried}")
         } else if self.tried.iter().any(|it| it.contact == Contact::TimedOut) {
             format!("no controller answered in time: tried {tried}")

@@ -199,3 +199,35 @@ async fn renewed_certificates_are_used_without_a_restart() {
     assert!(call(&address, by_old()).await.is_err());
     serving.abort();
 }
+
+/// https://github.com/openssl/openssl/issues/14771 and https://github.com/moby/moby/issues/25112: the error did not name the clock.
+#[tokio::test]
+async fn only_a_certificate_outside_its_dates_names_the_clock() {
+    use crate::rpc::{authority, tls::blames_clock};
+    use drigs_core::model::{Millis, Timestamp};
+
+    let (now, year) = (crate::wall_clock(), Millis::from_hours(365 * 24));
+    let check = async |issued_at, is_trusted, expected| {
+        let dir = tempfile::tempdir().unwrap();
+        let [ca, other] = [(); 2].map(|()| authority::create(now, year).unwrap());
+        let key = if is_trusted { ca.key } else { other.key };
+        let own = authority::issue(&key, "a", issued_at, year).unwrap();
+        for (name, text) in
+            [("ca.pem", ca.certificate), ("own.pem", own.certificate), ("own.key", own.key)]
+        {
+            fs::write(dir.path().join(name), text).unwrap();
+        }
+        let tls = load(dir.path(), "own");
+        let (address, serving) = start(services(Arc::new(Fake::default())), tls.clone()).await;
+        let message = call(&address, Some(tls)).await.unwrap_err().message;
+        assert!(message.contains(expected), "{message}");
+        assert_eq!(blames_clock(&message), is_trusted, "{message}");
+        assert_eq!(message.contains("start a controller"), !is_trusted, "{message}");
+        serving.abort();
+    };
+    tokio::join!(
+        check(now + year, true, "certificate not valid yet"),
+        check(Timestamp(year.0), true, "certificate expired at 1972-01-01"),
+        check(now, false, "invalid peer certificate"),
+    );
+}
