@@ -66,13 +66,13 @@ pub struct InitArgs {
     /// With --adopt: the file ca.key from `drigs cluster init`
     #[arg(long, value_name = "FILE", requires = "adopt", help_heading = EXISTING)]
     pub(crate) ca_key: Option<PathBuf>,
-    /// Rebuild a lost cluster from one of the directories in a machine's DIR/backups
+    /// Rebuild a lost cluster from one of the directories in a machine's DIR/backups or DIR/set-aside
     #[arg(long, value_name = "BACKUP", conflicts_with_all = ["adopt", "recover"], help_heading = EXISTING)]
     pub(crate) restore: Option<PathBuf>,
     /// Continue from this machine's copy of the state, after most voters are permanently lost
     #[arg(long, conflicts_with = "adopt", help_heading = EXISTING)]
     pub(crate) recover: bool,
-    /// With --recover or --restore: confirm the loss without being asked. An unconfirmed rebuild gives way to a cluster that still works
+    /// With --recover or --restore: confirm the loss without being asked. An unconfirmed rebuild never replaces a cluster with data that it lacks
     #[arg(long, help_heading = EXISTING)]
     pub(crate) yes: bool,
 }

@@ -63,7 +63,7 @@ pub(crate) fn backup_before(
     let log = Log::open(&dir)?;
     let after_committed = log.contents.head.committed.map_or(0, |committed| committed.index + 1);
     let last = log.contents.last.map_or(0, |last| last.index);
-    if let Some(entry) = entry.filter(|entry| *entry > last) {
+    if let Some(entry) = entry.filter(|entry| *entry > last + 1) {
         anyhow::bail!(
             "this controller's log ends before entry {entry}; use one that logged the panic"
         );

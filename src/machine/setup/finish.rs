@@ -13,8 +13,9 @@ use crate::{
     process::output,
     records::{Settings, State, Status},
 };
-use drigs_client::api::machines::MachineRole;
+use drigs_client::api::{Api as _, Consistency, TokenView, machines::MachineRole};
 use drigs_client::rpc::account::current_user;
+use drigs_core::model::Grant;
 
 /// What a command does besides starting the machine.
 #[derive(Clone, Copy, Default)]
@@ -73,6 +74,7 @@ pub async fn report(
         note(format!("warning: cannot log you in: {error:#}; fix that, and run the command again"));
     }
     if purpose.rebuilds {
+        note(logins(&cluster).await);
         note(
             "Waiting jobs start once all workers are back. Run `drigs worker delete NAME` for each lost one in `drigs workers`.",
         );
@@ -83,6 +85,28 @@ pub async fn report(
         ensure!(status.success(), "cannot create a join line; run `drigs cluster invite`");
     }
     Ok(())
+}
+
+/// Lists the logins of a rebuilt cluster. Some may have been ended after its data was saved.
+async fn logins(cluster: &Cluster) -> String {
+    let line = |TokenView { name, grant, expires_at, .. }: TokenView| {
+        let holder = match grant {
+            Grant::Person { user, role } => format!("{user} ({role})"),
+            Grant::Join { uses: Some(0) } | Grant::Worker { .. } => return None,
+            Grant::Join { .. } => String::from("a join line"),
+        };
+        let end =
+            expires_at.map(|at| format!(", until {}", drigs_client::api::json::rfc3339(at.0)));
+        Some(format!("  {holder}: token {name}{}\n", end.unwrap_or_default()))
+    };
+    let list = match cluster.api.tokens(Consistency::Linearizable).await {
+        Ok(tokens) => tokens.into_iter().filter_map(line).collect(),
+        Err(error) => format!("  see `drigs token list`, which failed just now: {error}\n"),
+    };
+    format!(
+        "These logins work in the rebuilt cluster, and can include some that were revoked after its data was saved:\n{list}\
+         End one with `drigs token delete TOKEN` or `drigs user delete NAME`. `drigs token list` also has the workers' tokens."
+    )
 }
 
 fn describe(role: Option<MachineRole>) -> &'static str {

@@ -8,6 +8,7 @@ mod finish;
 mod options;
 mod repair;
 mod restore;
+mod source;
 mod tools;
 
 use std::{fs::File, time::Duration};

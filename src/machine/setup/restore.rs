@@ -1,34 +1,34 @@
 //! Rebuilds a cluster on this machine, from a backup or from its own controller's data. The other machines follow by themselves.
 
 use std::{
-    fs,
     io::{self, IsTerminal as _},
-    path::Path,
     time::Duration,
 };
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use futures::future::join_all;
 use serde_json::Value;
 use tokio::{process::Command, sync::oneshot, time::timeout};
 
+use super::source::{RESTORED_ID, Source, age};
 use super::{create, files, options};
 use crate::{
-    agent::backups,
     args::InitArgs,
-    cluster::Cluster,
-    layout::{Layout, Readers, create_dir, load, remove, rename, save, write},
+    cluster::{Cluster, connector},
+    layout::{Layout, Readers, load, remove, rename, save},
     lineage, note,
     process::output,
     records::{Settings, State},
     service::Service,
     services::Services,
 };
-use drigs_client::api::{
-    Api as _, Consistency,
-    machines::{KeyFiles, KnownLineage, Management},
+use drigs_client::api::{Api as _, Consistency, machines::KnownLineage};
+use drigs_client::rpc::{
+    client::{Client, ClientConfig},
+    dns, secret,
+    tls::Tls,
 };
-use drigs_core::model::{Lineage, Millis, Timestamp};
+use drigs_core::model::{Collect as _, Lineage, Timestamp};
 use drigs_worker::system::clock::wall_clock;
 
 struct Machine<'a> {
@@ -39,7 +39,6 @@ struct Machine<'a> {
 
 /// Time for which each machine is asked whether the cluster still works.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-const RESTORED_ID: u64 = 1;
 const STILL_RUNNING: &str = "nothing was changed; first stop the `drigs init` or `drigs join` that runs this machine with --foreground";
 
 pub async fn rebuild(
@@ -48,19 +47,20 @@ pub async fn rebuild(
     known: Option<Settings>,
 ) -> anyhow::Result<Settings> {
     let is_new = known.is_none();
-    let (settings, mut state) = match (known, &args.restore) {
+    let source = args.restore.as_deref().map(|it| Source::at(layout, it)).transpose()?;
+    let (settings, mut state) = match (known, &source) {
         (Some(settings), _) => (settings, load(&layout.state())?),
-        (None, Some(backup)) => new_machine(layout, args, backup).await?,
+        (None, Some(source)) => new_machine(layout, args, source).await?,
         (None, None) => bail!("this machine has no copy of a cluster; use --restore with a backup"),
     };
     create::check_unchanged(layout, args)?;
     let address = settings.endpoint.as_ref().context("this machine is only a worker")?.address();
-    check_lost(layout, &settings, &state).await?;
+    let silent = check_lost(layout, &settings, &state, source.is_some()).await?;
     ensure!(!(settings.foreground && layout.is_agent_running()), STILL_RUNNING);
     let cluster = Cluster::new(layout, &settings, &state.members)?;
     let machine = Machine { layout, settings: &settings, is_new };
-    let loss = match &args.restore {
-        Some(backup) => Some(unpack(layout, &cluster, backup, &address).await?),
+    let loss = match &source {
+        Some(source) => Some(source.unpack(layout, &cluster, &address).await?),
         None => {
             ensure!(
                 state.controller.is_some(),
@@ -71,10 +71,9 @@ pub async fn rebuild(
     };
     let asked = async {
         let Some(loss) = loss else { return Ok(true) };
-        let is_confirmed =
-            confirm(&loss, &silent(layout, &settings, &state).await, args.yes).await?;
+        let is_confirmed = confirm(&loss, &silent, args.yes).await?;
         // The question may have been open for a long time.
-        check_lost(layout, &settings, &state).await.map(|()| is_confirmed)
+        check_lost(layout, &settings, &state, source.is_some()).await.map(|_| is_confirmed)
     };
     let is_confirmed = asked.await.or_else(|error| remove(&layout.restoring()).and(Err(error)))?;
     let rebuild = async {
@@ -131,40 +130,16 @@ async fn survey(layout: &Layout, cluster: &Cluster) -> anyhow::Result<Option<Str
     let arguments = ["cluster", "recover", "--dry-run", "-o", "json"];
     let command = cluster.run_program(&std::env::current_exe()?, arguments);
     let survivor: Value = serde_json::from_str(&recover(layout, command).await?)?;
-    let last =
-        survivor["last_written_at"].as_str().map_or_else(|| String::from("its last entry"), age);
+    let last = age(&survivor["last_written_at"]);
     let has_others = survivor["others"].as_array().is_some_and(|it| !it.is_empty());
     Ok(has_others.then(|| format!("This machine's copy of the state ends at {last}.")))
 }
 
-fn age(time: &str) -> String {
-    let then = time.parse::<jiff::Timestamp>().map(|it| it.as_second());
-    match then.ok().and_then(|it| u64::try_from(jiff::Timestamp::now().as_second() - it).ok()) {
-        Some(seconds) => format!("{time}, {} ago", Millis::from_secs(seconds)),
-        None => time.to_owned(),
-    }
-}
-
-/// Probes the other controllers, and returns the unreachable ones as `NAME (ADDRESS)`, or as the address if the name is unknown.
-async fn silent(layout: &Layout, settings: &Settings, state: &State) -> Vec<String> {
-    let probe = async |address: &String| {
-        let api = Cluster::new(layout, settings, std::slice::from_ref(address)).ok()?.api;
-        if matches!(timeout(PROBE_TIMEOUT, api.cluster()).await, Ok(Ok(_))) {
-            return None;
-        }
-        match state.names.iter().find(|(_, at)| *at == address) {
-            Some((name, _)) => (*name != settings.name).then(|| format!("{name} ({address})")),
-            None => Some(address.clone()),
-        }
-    };
-    let own = settings.endpoint.as_ref().map(|it| it.address());
-    let others = state.members.iter().filter(|it| Some(*it) != own.as_ref());
-    join_all(others.map(probe)).await.into_iter().flatten().collect()
-}
-
 /// Shows the loss, and returns whether someone has confirmed it. Without a terminal, nobody can be asked.
 async fn confirm(loss: &str, silent: &[String], yes: bool) -> anyhow::Result<bool> {
-    note(format!("{loss} All later jobs, results, secrets, datasets and users will be lost."));
+    note(format!(
+        "{loss} All later jobs, results, secrets, datasets and users will be lost, and logins that were revoked later may work again."
+    ));
     if !silent.is_empty() {
         note(format!(
             "These controllers did not answer: {}. If they are only cut off from this machine, they may still be working.",
@@ -176,7 +151,7 @@ async fn confirm(loss: &str, silent: &[String], yes: bool) -> anyhow::Result<boo
     }
     if !io::stdin().is_terminal() {
         note(
-            "warning: without --yes, this rebuild is undone if the old cluster turns out to be working",
+            "warning: without --yes, this rebuild is undone if the old cluster returns with data that it lacks; if both were used, `drigs cluster choose` decides",
         );
         return Ok(false);
     }
@@ -192,14 +167,14 @@ async fn confirm(loss: &str, silent: &[String], yes: bool) -> anyhow::Result<boo
 async fn new_machine(
     layout: &Layout,
     args: &InitArgs,
-    backup: &Path,
+    source: &Source,
 ) -> anyhow::Result<(Settings, State)> {
-    let management = read_management(backup)?;
+    let management = source.management()?;
     ensure!(
         crate::is_root() || !management.isolated,
         "root set up this cluster, so restore it with sudo"
     );
-    let State { members, candidates, names, .. } = load(&backup.join(backups::STATE))?;
+    let State { members, candidates, names, .. } = source.state()?;
     let mut settings = options::new(layout, &args.machine, None)?;
     settings.endpoint = Some(options::endpoint(&args.machine, &[])?);
     files::install_management(layout, &management).await?;
@@ -207,51 +182,58 @@ async fn new_machine(
     Ok((options::change(settings, &args.machine)?, state))
 }
 
-fn read_management(backup: &Path) -> anyhow::Result<Management> {
-    load(&backup.join(Management::FILE))
-        .context("--restore takes one of the directories in a machine's /var/lib/drigs/backups")
-}
-
-async fn check_lost(layout: &Layout, settings: &Settings, state: &State) -> anyhow::Result<()> {
+/// Fails if the cluster may still work. Returns the other members that do not answer.
+///
+/// Only a restore accepts a controller that answers without a quorum: a recovery could lack what that controller has.
+async fn check_lost(
+    layout: &Layout,
+    settings: &Settings,
+    state: &State,
+    is_restore: bool,
+) -> anyhow::Result<Vec<String>> {
+    let own = settings.endpoint.as_ref();
     let probe = async |address: &String| {
-        let cluster = Cluster::new(layout, settings, std::slice::from_ref(address))?;
-        let status = timeout(PROBE_TIMEOUT, cluster.api.status(Consistency::Linearizable)).await;
+        let api = Cluster::new(layout, settings, std::slice::from_ref(address))?.api;
+        let (status, view, socket) = tokio::join!(
+            timeout(PROBE_TIMEOUT, api.status(Consistency::Linearizable)),
+            ask(layout, settings, address),
+            timeout(PROBE_TIMEOUT, dns::connect(address)),
+        );
         ensure!(
             !matches!(status, Ok(Ok(_))),
             "the cluster still works, and answers at {address}; to replace it anyway, first stop DRIGS on all its machines"
         );
-        Ok(())
+        let name = state.names.iter().find(|(_, at)| *at == address).map(|(name, _)| name);
+        let label = name.map_or_else(|| address.clone(), |name| format!("{name} ({address})"));
+        let is_own = own.is_some_and(|it| it.address() == *address);
+        let Ok(Ok(socket)) = socket else {
+            let is_other = !is_own && name != Some(&settings.name);
+            return Ok((is_other && state.members.contains(address)).then_some(Ok(label)));
+        };
+        // This machine's controller can still run at its previous address.
+        let is_local = socket.peer_addr().ok().map(|it| it.ip()) == Some(socket.local_addr()?.ip());
+        Ok(match view {
+            _ if is_own || (is_local && name.is_none_or(|it| *it == settings.name)) => None,
+            Ok(()) if is_restore => None,
+            Ok(()) => Some(Err(anyhow!(
+                "the controller of {label} still answers, and may have newer data; compare them with `drigs cluster status`, stop DRIGS on the other machines, and recover on the one with the most entries"
+            ))),
+            Err(error) => Some(Err(anyhow!(
+                "{label} accepts connections, so the cluster may still work: {error:#}. To replace the cluster anyway, first stop what listens there"
+            ))),
+        })
     };
-    join_all(state.members.iter().chain(&state.candidates).map(probe)).await.into_iter().collect()
+    let addresses = state.members.iter().chain(&state.candidates).into_set();
+    let found: anyhow::Result<Vec<_>> =
+        join_all(addresses.into_iter().map(probe)).await.into_iter().collect();
+    found?.into_iter().flatten().collect()
 }
 
-/// Creates a controller's data directory from a backup, beside the current one. Says what the backup lacks.
-async fn unpack(
-    layout: &Layout,
-    cluster: &Cluster,
-    backup: &Path,
-    address: &str,
-) -> anyhow::Result<String> {
-    ensure!(
-        read_management(backup)?.ca == fs::read_to_string(layout.ca())?,
-        "this machine belongs to another cluster than the backup; run `drigs leave` first"
-    );
-    let (keys, dir): (KeyFiles, _) = (load(&backup.join(backups::KEYS))?, layout.restoring());
-    note(format!("reading {}", backup.display()));
-    remove(&dir)?;
-    let mut restore = cluster.drigs(["cluster", "restore", "--adopt-workers", "-o", "json"]);
-    restore
-        .args([format!("--id={RESTORED_ID}"), format!("--peers={RESTORED_ID}={address}")])
-        .arg("--data-dir")
-        .arg(&dir);
-    let restored: Value =
-        serde_json::from_str(&output(restore.arg(backup.join(backups::DATA))).await?)?;
-    let taken_at = restored["backup"]["taken_at"].as_str().context("the backup has no time")?;
-    create_dir(&dir.join("secret-keys"), Readers::Owner)?;
-    for (name, text) in keys.files {
-        ensure!(!name.contains('/'), "{} in the backup is damaged", backups::KEYS);
-        write(&dir.join("secret-keys").join(name), text, Readers::Owner)?;
-    }
-    files::hand_to_controller(&dir).await?;
-    Ok(format!("The backup was taken at {}.", age(taken_at)))
+/// Makes one call that any controller of the lab answers by itself.
+async fn ask(layout: &Layout, settings: &Settings, address: &str) -> anyhow::Result<()> {
+    let connector = connector(Tls::for_client(layout.ca())?, &settings.worker_env)?;
+    let token = Some(secret::read_file(&layout.secret())?);
+    let config =
+        ClientConfig { controllers: vec![address.to_owned()], token, deadline: PROBE_TIMEOUT };
+    Ok(Client::over(connector, config)?.status(Consistency::Stale).await.map(drop)?)
 }
