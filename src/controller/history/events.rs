@@ -15,7 +15,7 @@ use crate::{
 use drigs_client::api::{
     Consistency, EventCursor, EventFilter, EventPage, EventView, MAX_PAGE_SIZE, TargetRef,
 };
-use drigs_core::model::{ClusterEvent, Sort as _, Timestamp};
+use drigs_core::model::{ClusterEvent, JobId, Sort as _, Timestamp};
 
 /// Maximum time for which a long-polling request waits for new events.
 const MAX_TIMEOUT: Duration = Duration::from_secs(30);
@@ -23,6 +23,8 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(30);
 /// has this ID. The key's value is a hash of the cluster's ID, used to detect a cursor from another cluster. Older controllers pass
 /// the entry on unchanged.
 const CLUSTER_KEY: u64 = 0;
+/// How far the time of a new event can be ahead of this controller's cluster time.
+const MAX_SKEW_MS: u64 = 60_000;
 
 /// Reads the cluster events and audit records that this controller holds.
 #[derive(Clone, Debug)]
@@ -97,6 +99,13 @@ impl EventFeed {
             .into_iter()
             .rfind(|it| it.text.starts_with(&job_prefix) || it.text.starts_with(&task_prefix))?;
         Some(format!("cancelled by {} {} ago", last.actor?, now.since(last.at)))
+    }
+
+    /// Returns the texts of the last events that say that data of a job has expired.
+    pub(crate) async fn expiries(&self, job: JobId) -> Vec<String> {
+        let query =
+            EventQuery { kind: Some("EXPIRED"), job: Some(job), limit: 3, ..Default::default() };
+        self.logged(query).await.events.into_iter().map(|it| it.text).collect()
     }
 
     async fn read(&self, filter: &EventFilter, consistency: Consistency) -> EventPage {
@@ -299,7 +308,12 @@ pub fn fill_gap(page: &mut EventPage, after: &EventCursor, others: &[(NodeId, Ev
 ///
 /// Pass a `limit` if the client asked for the newest N events. The page is then cut to that size. Before that, it also gets any
 /// cluster events that only other controllers have, such as those from before this controller joined or while it was down.
-pub fn merge(page: &mut EventPage, others: Vec<(NodeId, EventPage)>, limit: Option<usize>) {
+pub fn merge(
+    page: &mut EventPage,
+    others: Vec<(NodeId, EventPage)>,
+    limit: Option<usize>,
+    now: Timestamp,
+) {
     let complete_since = page.known_since_at;
     let (mut records, logged): (Vec<_>, _) = page.events.drain(..).partition(is_audit);
     let mut by_time = group_by_time(logged);
@@ -320,7 +334,8 @@ pub fn merge(page: &mut EventPage, others: Vec<(NodeId, EventPage)>, limit: Opti
         }
     }
     page.events.extend(by_time.into_values().flatten().chain(records));
-    page.events.order_by_key(|event| event.happened_at);
+    // Events in the future are from before cluster time was set back, and must not displace the newest.
+    page.events.order_by_key(|it| (it.happened_at.since(now).0 < MAX_SKEW_MS, it.happened_at));
     if let Some(limit) = limit {
         page.events.drain(..page.events.len().saturating_sub(limit));
     }
@@ -357,13 +372,20 @@ mod tests {
         page.events.iter().map(line).collect()
     }
 
+    #[test]
+    fn events_from_before_time_was_set_back_do_not_hide_new_ones() {
+        let mut page = page(1, 0, &[(9_000_000, "ASKED"), (9_000_001, "HOLD"), (50, "STARTED")]);
+        merge(&mut page, Vec::new(), Some(1), Timestamp(40));
+        assert_eq!(page.events[0].event, "STARTED");
+    }
+
     fn merged(limit: usize) -> String {
         let own = [(10, "LEADER"), (50, "STARTED"), (60, "COMPLETED"), (61, "ASKED")];
         let mut page = page(1, 50, &own);
         let second = [(30, "SUBMITTED"), (50, "QUEUE"), (50, "STARTED"), (60, "COMPLETED")];
         let third = [(10, "LEADER"), (45, "HOLD"), (55, "DENIED"), (70, "QUEUE")];
         let others = vec![(2, self::page(2, 20, &second)), (3, self::page(3, 40, &third))];
-        merge(&mut page, others, Some(limit));
+        merge(&mut page, others, Some(limit), Timestamp(70));
         format!("known since {}\n{}", page.known_since_at.0, lines(&page))
     }
 

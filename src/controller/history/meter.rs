@@ -58,7 +58,9 @@ impl Meter {
     pub async fn flush_if_due(&self, now: Timestamp) {
         let is_due = {
             let mut buffer = self.buffer.lock();
-            let is_due = !buffer.sums.is_empty() && now.since(buffer.flushed_at) >= FLUSH_INTERVAL;
+            // Cluster time can be set back.
+            let is_due =
+                !buffer.sums.is_empty() && now.0.abs_diff(buffer.flushed_at.0) >= FLUSH_INTERVAL.0;
             if is_due {
                 buffer.flushed_at = now;
                 buffer.last_report.retain(|_, at| now.since(*at) <= MAX_REPORT_GAP);

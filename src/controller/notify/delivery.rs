@@ -18,9 +18,7 @@ use super::{
 };
 use crate::raft::Raft;
 use crate::{calls::replica::Replica, leadership::term::Term, secrets::Secrets};
-use drigs_core::model::{
-    DeliveryResults, Destination, Millis, Notification, NotifyChange, Timestamp,
-};
+use drigs_core::model::{DeliveryResults, Destination, Notification, NotifyChange, Timestamp};
 use drigs_core::state::Command;
 
 /// Interval at which the leader looks for new notifications and for jobs near their time limit.
@@ -32,8 +30,8 @@ const MAX_BATCH: usize = 100;
 const MAX_BATCH_TIME: Duration = Duration::from_secs(1);
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
-/// Age at which an undelivered notification is dropped.
-const MAX_AGE: Millis = Millis::from_hours(72);
+/// Time for which one leader has known an undelivered notification when it drops it.
+const MAX_AGE: Duration = Duration::from_secs(72 * 3600);
 
 /// Delivers notifications during each of this controller's terms as the leader.
 pub async fn run(replica: Replica, secrets: Secrets) {
@@ -95,6 +93,22 @@ struct Sender {
     backoff: Option<Backoff>,
     /// The retry delay of each recipient whose mail the server has temporarily rejected. Mail to other recipients continues.
     deferred: BTreeMap<Option<String>, Backoff>,
+    ages: Ages,
+}
+
+/// When the leader first saw each notification. Cluster time would also count shutdowns and jumps of the clock.
+#[derive(Default)]
+struct Ages(BTreeMap<u64, Instant>);
+
+impl Ages {
+    fn update(&mut self, backlog: impl Iterator<Item = u64>) {
+        let now = Instant::now();
+        self.0 = backlog.map(|it| (it, self.0.get(&it).copied().unwrap_or(now))).collect();
+    }
+
+    fn is_too_old(&self, number: u64) -> bool {
+        self.0.get(&number).is_some_and(|seen| seen.elapsed() > MAX_AGE)
+    }
 }
 
 /// An exponentially growing delay before a retry.
@@ -117,8 +131,8 @@ impl Backoff {
 
 impl Sender {
     fn new(name: String, raft: Raft, secrets: Secrets, term: Arc<Term>) -> Sender {
-        let deferred = BTreeMap::new();
-        Sender { name, raft, secrets, term, transport: None, backoff: None, deferred }
+        let (deferred, ages) = Default::default();
+        Sender { name, raft, secrets, term, transport: None, backoff: None, deferred, ages }
     }
 
     async fn run(mut self) {
@@ -150,6 +164,9 @@ impl Sender {
                 state.destinations.get(&self.name).filter(|it| it.status.backlog > 0)?;
             let ready = state.backlog(&self.name).filter(|(_, it)| !is_deferred(it));
             let batch: Vec<_> = ready.take(MAX_BATCH).map(|(n, it)| (n, it.clone())).collect();
+            if !batch.is_empty() {
+                self.ages.update(state.backlog(&self.name).map(|(number, _)| number));
+            }
             Some((destination.clone(), batch))
         })?;
         // A leader without a quorum could not acknowledge the deliveries, so the next leader would repeat them.
@@ -164,7 +181,7 @@ impl Sender {
     ) -> DeliveryResults {
         let (mut results, started) = (DeliveryResults::default(), Instant::now());
         for (number, notification) in batch {
-            if self.term.now().since(notification.at) > MAX_AGE {
+            if self.ages.is_too_old(number) {
                 results.dropped.insert(number);
                 continue;
             }
@@ -206,5 +223,20 @@ impl Sender {
             _ => Transport::open(&self.secrets, &self.name, destination).await?,
         };
         self.transport.insert(transport).send(number, notification).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_notification_ages_from_when_the_leader_first_sees_it() {
+        let mut ages = Ages::default();
+        for (newest, expected) in [(1, [false, false]), (2, [true, false]), (2, [true, true])] {
+            ages.update(1..=newest);
+            sleep(MAX_AGE * 2 / 3).await;
+            assert_eq!([1, 2].map(|it| ages.is_too_old(it)), expected);
+        }
     }
 }

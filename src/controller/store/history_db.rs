@@ -162,12 +162,12 @@ impl HistoryDb {
         self.read(|db| select(db, stream, query))
     }
 
-    /// Adds a cluster utilization sample to the totals for the minute in which it was taken. Deletes totals older than the
-    /// retention period.
+    /// Adds a cluster utilization sample to the totals for the minute in which it was taken. Of the earlier minutes, it keeps as
+    /// many as the retention period has, so a shutdown or a jump of the clock deletes none.
     pub fn add_utilization(&mut self, sample: &UtilizationPoint) -> Result<(), Error> {
         let UtilizationPoint { at, samples, gpus, allocated, measured, busy, waiting } = *sample;
         let minute = at.0 - at.0 % UtilizationPoint::RESOLUTION.0;
-        let oldest = minute.saturating_sub(UtilizationPoint::RETENTION.0);
+        let kept = UtilizationPoint::RETENTION.0 / UtilizationPoint::RESOLUTION.0;
         self.write(|db| {
             db.prepare_cached(
                 "INSERT INTO utilization VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7) \
@@ -175,7 +175,11 @@ impl HistoryDb {
                  measured = measured + ?5, busy = busy + ?6, waiting = waiting + ?7",
             )?
             .execute([minute, samples, gpus, allocated, measured, busy, waiting].map(signed))?;
-            db.execute("DELETE FROM utilization WHERE minute < ?1", [signed(oldest)]).map(drop)
+            db.prepare_cached(
+                "DELETE FROM utilization WHERE minute < \
+                 (SELECT minute FROM utilization WHERE minute <= ?1 ORDER BY minute DESC LIMIT 1 OFFSET ?2)",
+            )?
+            .execute([minute, kept].map(signed)).map(drop)
         })
     }
 

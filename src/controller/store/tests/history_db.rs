@@ -146,6 +146,13 @@ fn utilization_is_summed_by_step_and_expires() {
     };
     assert_eq!(read(&db, 60), [point(0, 2), point(60, 1), point(240, 1)]);
     assert_eq!(read(&db, 120), [point(0, 3), point(240, 1)]);
-    db.add_utilization(&point(30 * 86_400 + 120, 1)).unwrap();
+    // https://github.com/Tr3kkR/Yuzu/issues/2361: one wrong reading of the clock deleted the whole history.
+    db.add_utilization(&point(400 * 86_400, 1)).unwrap();
+    assert_eq!(read(&db, 120), [point(0, 3), point(240, 1)]);
+    // The clock returns, and the controller works for 30 days.
+    let fill = "WITH RECURSIVE n(i) AS (SELECT 5 UNION ALL SELECT i + 1 FROM n WHERE i < 43203) \
+        INSERT INTO utilization SELECT i * 60000, 1, 0, 0, 0, 0, 0 FROM n";
+    rusqlite::Connection::open(dir.path().join("history.db")).unwrap().execute(fill, []).unwrap();
+    db.add_utilization(&point(30 * 86_400 + 240, 1)).unwrap();
     assert_eq!(read(&db, 60), [point(240, 1)]);
 }
