@@ -315,6 +315,7 @@ impl Worker {
             complete_datasets: Vec::new(),
             in_setup: Vec::new(),
             deleted: Vec::new(),
+            expired: Vec::new(),
             problems: Vec::new(),
             without_room: Vec::new(),
             releasable: Vec::new(),

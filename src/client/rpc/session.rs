@@ -117,6 +117,9 @@ pub struct Report {
     /// The finished attempts whose only copy of their files the worker has recently deleted. Each is listed in many reports.
     #[doc(hidden)]
     pub deleted: Vec<AttemptId>,
+    /// Like `deleted`, for files that have reached the age limit.
+    #[doc(hidden)]
+    pub expired: Vec<AttemptId>,
 }
 
 /// A message from a controller to a worker.

@@ -1,25 +1,36 @@
-//! Turns the early deletions that a worker repeats in its reports into one event each.
+//! Turns the deletions of only copies that a worker repeats in its reports into one event each.
 
 use crate::raft::Raft;
+use drigs_client::rpc::session::Report;
 use drigs_core::model::{AttemptId, ClusterEvent, EventKind, Job, WorkerId};
 use drigs_core::state::Command;
 
 /// Maximum number of deletions that are read from one report. Each new one needs a search of the recent events.
 const MAX_DELETIONS: usize = 64;
 
-/// Returns the commands for the `reported` deletions that are neither `known` from this session nor among the recent events.
+/// Returns the deletions in a report, each with whether it is an expiry.
+pub fn listed(report: &Report) -> Vec<(AttemptId, bool)> {
+    let expired = report.expired.iter().map(|it| (*it, true));
+    report.deleted.iter().map(|it| (*it, false)).chain(expired).take(MAX_DELETIONS).collect()
+}
+
+/// Returns the commands for the reported deletions that are neither `known` from this session nor among the recent events.
 pub fn commands(
     raft: &Raft,
     worker: WorkerId,
-    reported: &[AttemptId],
-    known: &[AttemptId],
+    report: &Report,
+    known: &[(AttemptId, bool)],
 ) -> Vec<Command> {
-    let new = reported.iter().take(MAX_DELETIONS).filter(|it| !known.contains(it));
-    let command = |attempt: &AttemptId| {
-        let command = Command::RecordDeletion { attempt: *attempt, worker };
+    let new = listed(report).into_iter().filter(|it| !known.contains(it));
+    let command = |(attempt, is_expiry): (AttemptId, bool)| {
+        let command = match is_expiry {
+            true => Command::RecordExpiry { attempt, worker },
+            false => Command::RecordDeletion { attempt, worker },
+        };
+        let notice = if is_expiry { Job::expiry_notice } else { Job::deletion_notice };
         let text = raft.read(|state| {
             let name = &state.workers.get(&worker)?.name;
-            let text = Job::deletion_notice(*attempt, name);
+            let text = notice(attempt, name);
             // Unlike the recent events, the job's warning survives a restart.
             let warning = state.jobs.get(&attempt.task.job).and_then(|it| it.warning.as_deref());
             (state.counters.feature_level >= command.level() && warning != Some(&text))

@@ -424,6 +424,7 @@ impl Session {
         members.mark_changed();
         let mut sent = Sent::default();
         let mut preparations = self.term.preparations.subscribe();
+        let (began, began_at) = (Instant::now(), self.term.now());
         loop {
             tokio::select! {
                 biased;
@@ -441,6 +442,11 @@ impl Session {
                 message = inbound.next() => match message {
                     Some(Ok(WorkerMessage::Report(report))) => {
                         if self.was_revoked() || !self.handle_report(&report, &mut sent).await {
+                            break;
+                        }
+                        // After a step of cluster time, the next session measures the `ClockOffset` again.
+                        let expected = began_at.0 + began.elapsed().as_millis() as u64;
+                        if self.term.now().0.abs_diff(expected) > CLOCK_TOLERANCE_MS {
                             break;
                         }
                     }
@@ -521,7 +527,7 @@ impl Session {
             commands
         });
         commands.extend(self.hub.successors(self.worker, &commands).unwrap_or_default());
-        commands.extend(deletions::commands(raft, self.worker, &report.deleted, &sent.deletions));
+        commands.extend(deletions::commands(raft, self.worker, report, &sent.deletions));
         self.clock.correct_end_times(&mut commands);
         if let Some(gpus) = &report.gpus
             && raft
@@ -536,7 +542,7 @@ impl Session {
             warn!(%error, "cannot commit a worker's report; the worker will resend it");
             return true;
         }
-        sent.deletions.clone_from(&report.deleted);
+        sent.deletions = deletions::listed(report);
         let is_open = self.send_assignments(sent).await;
         self.hub.raft.read(|state| self.hub.metrics.record(state, self.worker, &report.metrics));
         if !report.usage.is_empty() {
@@ -672,8 +678,8 @@ struct Sent {
     version: Option<u64>,
     deleted_jobs: IndexSet,
     attempts: Vec<AttemptId>,
-    /// [`Report::deleted`] of the last committed report.
-    deletions: Vec<AttemptId>,
+    /// The [deletions](deletions::listed) in the last committed report.
+    deletions: Vec<(AttemptId, bool)>,
 }
 
 fn records_leases(state: &State) -> bool {

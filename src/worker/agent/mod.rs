@@ -83,6 +83,7 @@ const REPORTS_PER_LEASE: u32 = 8;
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(45);
 /// Until the leader learns that a setup has ended, it may tell the attempt to give way.
 const SETUP_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const CLOCK_STEP_MS: u64 = 5_000;
 
 /// Runs a worker until the `shutdown` token is cancelled. Its jobs keep running afterwards.
 ///
@@ -269,7 +270,7 @@ impl Agent {
         let mut setups = tokio::time::interval(SETUP_POLL_INTERVAL);
         setups.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut unacked = VecDeque::new();
-        let mut number = 0;
+        let (mut number, booted_at) = (0, clock::booted_at());
         let (mut received_at, mut reported_at) = (Instant::now(), Instant::now());
         let _reporter = report_disk_outages(self.runner.disk.clone(), outbound.clone());
         while self.wait_for_disk().await {
@@ -342,6 +343,11 @@ impl Agent {
                     }
                     if received_at.elapsed() > lease / 2 {
                         bail!("the controller stopped responding");
+                    }
+                    // The leader converts this worker's times by the difference of their clocks at the registration.
+                    if clock::booted_at().abs_diff(booted_at) > CLOCK_STEP_MS {
+                        info!("the clock was set; re-registering");
+                        return Ok(SessionEnd::Outdated);
                     }
                     runner.on_heartbeat().await;
                 }

@@ -147,7 +147,8 @@ fn record_of_ended(dir: &DataDir, attempt: AttemptId, nonce: &str) -> Option<Pre
     let attempt = dir.find(attempt)?;
     let exit = attempt.exit().filter(Exit::is_final)?;
     let prepared = attempt.prepared().ok()?;
-    let is_due = wall_clock().since(exit.ended_at) > SWEEP_DELAY;
+    // The clock may have been set back.
+    let is_due = wall_clock().0.abs_diff(exit.ended_at.0) > SWEEP_DELAY.0;
     (is_due && prepared.launch.nonce == nonce).then_some(prepared)
 }
 

@@ -224,7 +224,8 @@ fn newest_in(images: &Path, key: &str) -> Option<String> {
     let found = fs::read_dir(images).into_iter().flatten().flatten();
     let versions = found.map(|it| Entry(it.path())).filter_map(|entry| {
         let (_, version) = entry.image().filter(|(own, _)| *own == key)?;
-        Some((entry.completed_at()?, version.to_owned()))
+        // A version with a time in the future is from before the clock was set back.
+        Some((entry.completed_at().map(|at| (at.elapsed().is_ok(), at))?, version.to_owned()))
     });
     versions.max().map(|(_, version)| version)
 }

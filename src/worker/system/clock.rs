@@ -43,6 +43,11 @@ impl Add<Millis> for BootTime {
     }
 }
 
+/// Returns the Unix time of the boot in milliseconds, which changes when the wall clock is set.
+pub fn booted_at() -> i64 {
+    wall_clock().0.wrapping_sub(BootTime::now().0).cast_signed()
+}
+
 /// Returns the kernel's boot id. Pids and boot times are comparable only under the same boot id.
 pub fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())

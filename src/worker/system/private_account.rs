@@ -75,25 +75,34 @@ pub fn ensure(user: &str) -> anyhow::Result<String> {
     Ok(entry.name)
 }
 
-/// Empties the home of the private account of `user`. Returns the account's uid, or `None` if there is no such account.
-pub fn empty_home(user: &str) -> anyhow::Result<Option<u32>> {
+/// Returns the private account of `user`, if there is one.
+pub fn find(user: &str) -> io::Result<Option<User>> {
     for id in (0..CANDIDATE_IDS).map(|index| candidate_id(user, index)) {
         if let Some(entry) = User::from_uid(id.into())?.filter(|it| belongs_to(it, user)) {
-            if entry.dir.parent() == Some(Path::new(ROOT)) {
-                super::tree::remove(&entry.dir)
-                    .with_context(|| format!("cannot delete {}", entry.dir.display()))?;
-            }
-            return create_home(&entry).map(|()| Some(id));
+            return Ok(Some(entry));
         }
     }
     Ok(None)
 }
 
-/// Excludes other threads and other workers of this machine.
-fn lock() -> io::Result<File> {
+pub fn empty_home(entry: &User) -> anyhow::Result<()> {
+    if entry.dir.parent() == Some(Path::new(ROOT)) {
+        super::tree::remove(&entry.dir)
+            .with_context(|| format!("cannot delete {}", entry.dir.display()))?;
+    }
+    create_home(entry)
+}
+
+/// Creates the directory for records about the homes, which only root can read.
+pub fn records() -> io::Result<&'static Path> {
     DirBuilder::new().recursive(true).mode(0o700).create(RECORDS)?;
     fs::set_permissions(ROOT, Permissions::from_mode(0o755))?;
-    let path = Path::new(RECORDS).join("lock");
+    Ok(Path::new(RECORDS))
+}
+
+/// Excludes other threads and other workers of this machine.
+fn lock() -> io::Result<File> {
+    let path = records()?.join("lock");
     let file = File::options().create(true).append(true).mode(0o600).open(path)?;
     file.lock()?;
     Ok(file)

@@ -270,6 +270,7 @@ fn report(number: u64, attempts: Vec<AttemptReport>) -> Report {
         complete_datasets: Vec::new(),
         in_setup: Vec::new(),
         deleted: Vec::new(),
+        expired: Vec::new(),
         activities: Vec::new(),
         number,
         attempts,

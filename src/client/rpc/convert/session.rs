@@ -40,7 +40,7 @@ message!(Hello <=> Hello in "hello." {
 });
 message!(Report <=> Report {
     number, attempts, settled, leaving, confinement, renewal, metrics, unpausable, warnings, without_room,
-    releasable, slow_datasets, complete_datasets, in_setup, deleted,
+    releasable, slow_datasets, complete_datasets, in_setup, deleted, expired,
     activities where bounded_activities,
     problems where bounded_problems,
     host where printable_host,

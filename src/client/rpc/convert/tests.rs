@@ -107,6 +107,7 @@ fn wire_bytes_are_stable() {
         complete_datasets: Vec::new(),
         in_setup: Vec::new(),
         deleted: Vec::new(),
+        expired: Vec::new(),
         activities: Vec::new(),
         number: 3,
         attempts,

@@ -167,6 +167,7 @@ async fn session_messages_round_trip() {
             complete_datasets: Vec::new(),
             in_setup: Vec::new(),
             deleted: Vec::new(),
+            expired: Vec::new(),
             activities: Vec::new(),
             number: 1,
             attempts: Vec::new(),
@@ -191,6 +192,7 @@ async fn session_messages_round_trip() {
             complete_datasets: Vec::new(),
             in_setup: Vec::new(),
             deleted: Vec::new(),
+            expired: Vec::new(),
             activities: Vec::new(),
             number: 2,
             attempts: vec![AttemptReport {

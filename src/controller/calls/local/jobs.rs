@@ -147,6 +147,12 @@ impl JobQueries {
         if let (Some(_), [task]) = (retried_task(id, &job), task_list.as_slice()) {
             summary.started_at = task.started_at.or(summary.started_at);
         }
+        let retention = self.replica.raft.read(|state| state.settings().retention);
+        // Clients ask for most jobs just after their end, which must not read the history.
+        let earliest = retention.min(drigs_core::model::Millis::from_secs(60));
+        if summary.completed_at.is_some_and(|at| now.0.abs_diff(at.0) >= earliest.0) {
+            summary.warnings.extend(Box::pin(self.events.expiries(id)).await);
+        }
         Ok(JobDetail {
             job: summary,
             spec: job.spec.without_file_contents(),

@@ -144,6 +144,14 @@ impl Job {
         )
     }
 
+    /// Returns the text of the event of a `RecordExpiry`.
+    #[doc(hidden)]
+    pub fn expiry_notice(attempt: AttemptId, worker: &WorkerName) -> String {
+        format!(
+            "attempt {attempt} on {worker}: its files, which were stored nowhere else, were deleted after the worker's --keep-output"
+        )
+    }
+
     /// Creates the record of a job that was just submitted.
     pub fn new(spec: JobSpec, user: UserName, now: Timestamp) -> Job {
         Job {

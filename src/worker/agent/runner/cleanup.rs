@@ -6,7 +6,7 @@ use tokio::task::JoinHandle;
 use tracing::warn;
 
 use crate::agent::{cgroups::Groups, driver::project, staging, supervisor, sweep};
-use crate::data::attempt_dir::{self, DataDir, Retention, remove_tmp, remove_tree};
+use crate::data::attempt_dir::{self, DataDir, Loss, Retention, remove_tmp, remove_tree};
 use crate::data::{cache, room, settings::setup};
 use crate::system::clock::BootTime;
 use drigs_client::spawn_blocking;
@@ -22,7 +22,7 @@ pub struct Cleaner {
     /// Ids of the jobs whose directories must be deleted.
     deleted_jobs: IndexSet,
     /// The attempts whose only copy was deleted, each with the number of heartbeats that have listed it.
-    deletions: BTreeMap<AttemptId, u32>,
+    deletions: BTreeMap<(Loss, AttemptId), u32>,
 }
 
 /// A deletion is reported for four leases, which outlasts a change of leader.
@@ -64,22 +64,21 @@ impl Cleaner {
         }
     }
 
-    /// Returns [`Report::deleted`](drigs_client::rpc::session::Report::deleted).
-    pub fn deletions(&self) -> Vec<AttemptId> {
-        self.deletions.keys().copied().collect()
+    /// Returns [`Report::deleted`](drigs_client::rpc::session::Report::deleted) or `Report::expired`.
+    pub fn deletions(&self, loss: Loss) -> Vec<AttemptId> {
+        self.deletions.keys().filter(|it| it.0 == loss).map(|it| it.1).collect()
     }
 
     /// Picks up new deletions, and forgets those that have been reported for long enough. Call it at each heartbeat.
     pub fn update_deletions(&mut self, dir: &DataDir) {
-        self.deletions.retain(|attempt, heartbeats| {
+        self.deletions.retain(|(loss, attempt), heartbeats| {
             *heartbeats += 1;
-            (*heartbeats > REPORTED_HEARTBEATS)
-                .then(|| room::forget_deletion(dir, *attempt))
-                .is_none()
+            (*heartbeats > REPORTED_HEARTBEATS).then(|| loss.forget(dir, *attempt)).is_none()
         });
-        for attempt in room::recent_deletions(dir) {
+        let recorded = |loss: Loss| loss.recorded(dir).map(move |attempt| (loss, attempt));
+        for deletion in recorded(Loss::Evicted).chain(recorded(Loss::Expired)) {
             if self.deletions.len() < MAX_DELETIONS {
-                self.deletions.entry(attempt).or_default();
+                self.deletions.entry(deletion).or_default();
             }
         }
     }

@@ -42,7 +42,7 @@ use super::pressure::{self, Pressure};
 use super::staging::{self, Failure, Staged, Transfers};
 use super::supervisor::{Event, Events, Supervisor};
 use crate::data::attempt_dir::{
-    DataDir, Ended, Found, FoundState, Held, Intent, Launch, outcome_now,
+    DataDir, Ended, Found, FoundState, Held, Intent, Launch, Loss, outcome_now,
 };
 use crate::data::contact::Contact;
 use crate::data::datasets;
@@ -189,7 +189,7 @@ impl Runner {
 
     /// Applies the cluster's settings.
     pub async fn follow(&mut self, welcome: &Welcome) {
-        self.removals.update(welcome.worker, &welcome.removed_users);
+        self.removals.update(welcome, self.config.ways.tls());
         self.gpus.follow(&welcome.gpus, welcome.maintenance);
         self.attempts.needs_report = true;
         self.pressure.enable(welcome.protection);
@@ -248,7 +248,8 @@ impl Runner {
                 .unwrap_or_default(),
             slow_datasets,
             in_setup: self.in_setup(),
-            deleted: self.cleaner.deletions(),
+            deleted: self.cleaner.deletions(Loss::Evicted),
+            expired: self.cleaner.deletions(Loss::Expired),
             problems: problems.chain(self.gpus.problems()).collect(),
             without_room: waits.into_iter().map(|(attempt, _)| attempt).collect(),
             host: Some(machine::refresh_status(&mut self.host, !attempts.is_empty())),

@@ -1,36 +1,39 @@
 //! Deletes the data of removed users, before a job of the next person with such a name starts.
 
+mod ledger;
+
 use std::{
     collections::BTreeMap,
     fs,
     io::{self, Write as _},
+    path::Path,
     sync::Arc,
     time::Duration,
 };
 
 use anyhow::Context as _;
+use serde::{Serialize, de::DeserializeOwned};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
-use tracing::info;
+use tracing::{info, warn};
 
+use self::ledger::{Ledger, Notice, Times};
 use crate::agent::staging::Cache;
 use crate::data;
 use crate::data::attempt_dir::{DataDir, remove_tmp, remove_tree};
 use crate::system::{env::JOB_USER, private_account};
+use drigs_client::rpc::{pinned_ca::fingerprint, session::Welcome, tls::Tls};
 use drigs_client::spawn_blocking;
 use drigs_core::model::{
-    Assignment, Collect as _, Problem, ProblemKind, Removal, Timestamp, UserName, WorkerId,
+    Assignment, Collect as _, Problem, ProblemKind, Removal, Timestamp, UserName,
 };
 
 pub struct Removals {
     all: BTreeMap<UserName, Removal>,
-    /// The removals that concern this worker.
-    wanted: watch::Sender<Times>,
+    notice: watch::Sender<Option<Arc<Notice>>>,
     progress: watch::Receiver<Progress>,
     _task: AbortOnDropHandle<()>,
 }
-
-type Times = BTreeMap<UserName, Timestamp>;
 
 #[derive(Default)]
 struct Progress {
@@ -46,46 +49,36 @@ pub struct UserData {
     pub has_private_accounts: bool,
 }
 
-/// The file in the data directory with the finished removals. Repeating one would delete the next person's data.
+/// The file in the data directory with the last finished removal of each name. Earlier releases keep only this record.
 const DONE: &str = "removed-users.json";
+/// The file with the [`Ledger`], in the data directory and beside the homes.
+const LEDGER: &str = "removals.json";
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Removals {
     pub fn start(data: UserData) -> Removals {
-        let (wanted, mut latest) = watch::channel(Times::new());
+        let (notice, mut latest) = watch::channel(None::<Arc<Notice>>);
         let (report, progress) = watch::channel(Progress::default());
         let task = drigs_client::spawn(async move {
-            loop {
-                let wanted = latest.borrow_and_update().clone();
-                for (user, at) in wanted {
-                    if report.borrow().done.get(&user) == Some(&at) {
-                        continue;
-                    }
-                    let (data, name) = (data.clone(), user.clone());
-                    let Ok(result) = spawn_blocking(move || data.remove_once(&name, at)).await
-                    else {
-                        return;
-                    };
-                    report.send_modify(|Progress { done, errors }| match result {
-                        Ok(()) => _ = (errors.remove(&user), done.insert(user, at)),
-                        Err(error) => {
-                            let cause = format!(
-                                "cannot delete the data of the removed user {user}: {error:#}"
-                            );
-                            errors.insert(user, cause);
-                        }
-                    });
-                }
-                let _ = tokio::time::timeout(RETRY_INTERVAL, latest.changed()).await;
+            while let Ok(Some(notice)) = latest.wait_for(Option::is_some).await.map(|it| it.clone())
+            {
+                let (data, report) = (data.clone(), report.clone());
+                let is_finished = spawn_blocking(move || data.apply(&notice, &report)).await;
+                let pause =
+                    if matches!(is_finished, Ok(true)) { Duration::MAX } else { RETRY_INTERVAL };
+                let _ = tokio::time::timeout(pause, latest.changed()).await;
             }
         });
-        Removals { all: BTreeMap::new(), wanted, progress, _task: AbortOnDropHandle::new(task) }
+        Removals { all: BTreeMap::new(), notice, progress, _task: AbortOnDropHandle::new(task) }
     }
 
-    pub fn update(&mut self, worker: WorkerId, all: &BTreeMap<UserName, Removal>) {
-        let own = all.iter().filter(|(_, it)| worker <= it.last_worker);
-        self.wanted.send_replace(own.map(|(user, it)| (user.clone(), it.at)).into_map());
-        self.all.clone_from(all);
+    pub fn update(&mut self, welcome: &Welcome, tls: Option<&Tls>) {
+        let authorities = tls.and_then(|it| it.ca_certificates().ok()).unwrap_or_default();
+        let cluster =
+            authorities.iter().map(fingerprint).chain([welcome.cluster_id.clone()]).into_set();
+        self.all.clone_from(&welcome.removed_users);
+        let notice = Notice { worker: welcome.worker, cluster, removals: self.all.clone() };
+        self.notice.send_replace(Some(Arc::new(notice)));
     }
 
     /// Returns whether the attempt can start now.
@@ -103,9 +96,9 @@ impl Removals {
                 gone.id
             ));
         }
-        let (wanted, progress) = (self.wanted.borrow(), self.progress.borrow());
+        let progress = self.progress.borrow();
         let mut users = user.iter().chain(datasets.map(|it| &it.id.owner));
-        match users.find(|it| wanted.get(*it).is_some_and(|at| progress.done.get(*it) != Some(at)))
+        match users.find(|it| removed_at(*it).is_some_and(|at| progress.done.get(*it) != Some(&at)))
         {
             Some(user) => progress.errors.get(user).cloned().map_or(Ok(false), Err),
             None => Ok(true),
@@ -123,27 +116,78 @@ impl Removals {
 }
 
 impl UserData {
-    fn remove_once(&self, user: &UserName, at: Timestamp) -> anyhow::Result<()> {
-        let (root, path) = (self.dir.root(), self.dir.root().join(DONE));
-        let done = match fs::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Times::new()),
-            read => read.and_then(|it| Ok(serde_json::from_slice(&it)?)),
-        };
-        let mut done = done.with_context(|| format!("cannot read {}", path.display()))?;
-        if done.insert(user.clone(), at) >= Some(at) {
-            return Ok(());
+    /// Performs the removals that are due, and returns whether nothing has failed. Blocks.
+    fn apply(&self, notice: &Notice, report: &watch::Sender<Progress>) -> bool {
+        let followed = self.follow(notice).map_err(|error| format!("{error:#}"));
+        if let Err(error) = &followed {
+            warn!(error, "cannot record which users were removed; retrying");
         }
-        self.remove(user)?;
-        let mut file = tempfile::NamedTempFile::new_in(root)?;
-        file.write_all(&serde_json::to_vec(&done)?)?;
-        file.as_file().sync_all()?;
-        file.persist(path)?;
-        info!(%user, "deleted the data of a removed user");
-        Ok(fs::File::open(root)?.sync_all()?)
+        report.send_modify(|it| it.errors.retain(|user, _| notice.removals.contains_key(user)));
+        for (user, Removal { at, .. }) in &notice.removals {
+            if report.borrow().done.get(user) == Some(at) {
+                continue;
+            }
+            let remove = |()| self.remove_once(user, *at).map_err(|error| format!("{error:#}"));
+            let result = followed.clone().and_then(remove);
+            report.send_modify(|Progress { done, errors }| match result {
+                Ok(()) => _ = (errors.remove(user), done.insert(user.clone(), *at)),
+                Err(error) => {
+                    let cause =
+                        format!("cannot delete the data of the removed user {user}: {error}");
+                    errors.insert(user.clone(), cause);
+                }
+            });
+        }
+        followed.is_ok() && report.borrow().errors.is_empty()
+    }
+
+    fn follow(&self, notice: &Notice) -> anyhow::Result<()> {
+        let root = self.dir.root();
+        let (done, own): (Times, Ledger) = (read(&root.join(DONE))?, read(&root.join(LEDGER))?);
+        for place in self.homes()?.into_iter().chain([root]) {
+            change(place, LEDGER, |ledger: &mut Ledger| {
+                ledger.follow(notice, &own.clusters, &done);
+                Ok(())
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Returns the directory with the ledger of the homes.
+    fn homes(&self) -> anyhow::Result<Option<&Path>> {
+        let dir = self.has_private_accounts.then(private_account::records).transpose();
+        dir.with_context(|| format!("cannot write to {}", private_account::ROOT))
     }
 
     /// This is the list of what a user owns on a worker.
-    fn remove(&self, user: &UserName) -> anyhow::Result<()> {
+    fn remove_once(&self, user: &UserName, at: Timestamp) -> anyhow::Result<()> {
+        let (root, homes) = (self.dir.root(), self.homes()?);
+        let account = || homes.map_or(Ok(None), |_| private_account::find(user.as_str()));
+        let once = |place: &Path, delete: &dyn Fn() -> anyhow::Result<()>| {
+            change(place, LEDGER, |ledger: &mut Ledger| {
+                if ledger.is_due(user, at) {
+                    delete()?;
+                    ledger.settle(user, at);
+                    info!(%user, ledger = %place.display(), "deleted the data of a removed user");
+                }
+                Ok(())
+            })
+        };
+        once(root, &|| {
+            self.remove_attempts(user)?;
+            self.chunks.remove_owner(user.as_str())?;
+            Ok(data::cache::remove_user(&self.dir, user, account()?.map(|it| it.uid.as_raw()))?)
+        })?;
+        if let Some(homes) = homes {
+            once(homes, &|| account()?.iter().try_for_each(private_account::empty_home))?;
+        }
+        change(root, DONE, |done: &mut Times| {
+            done.insert(user.clone(), at);
+            Ok(())
+        })
+    }
+
+    fn remove_attempts(&self, user: &UserName) -> anyhow::Result<()> {
         for parent in [self.dir.attempts(), self.dir.finished()] {
             for entry in fs::read_dir(&parent)?.flatten() {
                 let attempt =
@@ -159,16 +203,41 @@ impl UserData {
                 }
             }
         }
-        let uid = match self.has_private_accounts {
-            true => private_account::empty_home(user.as_str())?,
-            false => None,
-        };
-        self.chunks.remove_owner(user.as_str())?;
-        Ok(data::cache::remove_user(&self.dir, user, uid)?)
+        Ok(())
     }
 }
 
-fn wait_until_moved(attempt: &std::path::Path) -> anyhow::Result<()> {
+fn read<T: Default + DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
+    let value = match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        read => read.and_then(|it| Ok(serde_json::from_slice(&it)?)),
+    };
+    value.with_context(|| format!("cannot read {}", path.display()))
+}
+
+/// Changes a JSON file durably, under a lock, because the workers of one machine share the homes.
+fn change<T: Clone + Default + PartialEq + Serialize + DeserializeOwned>(
+    dir: &Path,
+    name: &str,
+    edit: impl FnOnce(&mut T) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let path = dir.join(name);
+    let cannot_write = || format!("cannot write {}", path.display());
+    let _lock = data::cache::lock(&dir.join("removals.lock"), || ()).with_context(cannot_write)?;
+    let old: T = read(&path)?;
+    let mut new = old.clone();
+    edit(&mut new)?;
+    let write = || {
+        let mut file = tempfile::NamedTempFile::new_in(dir)?;
+        file.write_all(&serde_json::to_vec(&new)?)?;
+        file.as_file().sync_all()?;
+        file.persist(&path)?;
+        fs::File::open(dir)?.sync_all()
+    };
+    if new == old { Ok(()) } else { write().with_context(cannot_write) }
+}
+
+fn wait_until_moved(attempt: &Path) -> anyhow::Result<()> {
     for _ in (0..100).take_while(|_| attempt.exists()) {
         std::thread::sleep(RETRY_INTERVAL / 100);
     }

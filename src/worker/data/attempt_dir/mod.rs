@@ -7,6 +7,8 @@
 //!   renewal                 time of the last renewal of the run lease by any controller
 //!   agent.sock              notifications from shims to the agent
 //!   launcher.sock .log      socket and log of the process that forks shims
+//!   removals.json           the removals of users that need no more action
+//!   deleted/ expired/       deletions of only copies, until the leader has been told
 //!   cache/                  downloaded chunks
 //!   caches/ datasets/       each user's packages and models, and datasets; see `cache`
 //!   images/                 unpacked images for Apptainer; see `shim::setup::images`
@@ -64,7 +66,7 @@ pub(crate) use self::{
     files::{allow_traversal, create_owned_dir},
     layout::CHECKPOINTS,
     record::{Scratch, TMP_LINK, outcome_now},
-    retention::{Archived, KEEP, age_and_prune, delete_jobs, remove_tmp},
+    retention::{Archived, KEEP, Loss, age_and_prune, delete_jobs, remove_tmp},
 };
 pub use crate::system::files::create_private;
 pub(crate) use crate::system::tree::remove as remove_tree;

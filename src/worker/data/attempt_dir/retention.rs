@@ -1,7 +1,12 @@
 //! Removes the directories of finished attempts, according to a retention policy or at a user's request.
 
 use std::time::{Duration, SystemTime};
-use std::{collections::BTreeMap, fs, io, io::Write as _, path::Path};
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    io::Write as _,
+    path::{Path, PathBuf},
+};
 
 use tracing::warn;
 
@@ -34,6 +39,13 @@ pub struct Archived {
     pub size: Amount,
 }
 
+/// Why the only copy of an attempt's files was deleted. An empty file records each deletion, until the leader has been told.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Loss {
+    Evicted,
+    Expired,
+}
+
 /// Name of an empty file that marks an attempt whose results could not be uploaded.
 pub const KEEP: &str = "keep";
 /// The file in the data directory with the modification time and counted age of each finished attempt's directory.
@@ -42,7 +54,7 @@ const AGES: &str = "ages.json";
 /// Deletes the directories of finished attempts that exceed the `retention` limits. Only the age limits an attempt whose results are
 /// not stored, or that DRIGS stopped. Returns the number deleted.
 pub fn prune(dir: &DataDir, retention: &Retention) -> io::Result<usize> {
-    Ok(remove_excess(Archived::list(dir)?, retention))
+    Ok(remove_excess(dir, Archived::list(dir)?, retention))
 }
 
 /// Like [`prune`], but ages do not come from the wall clock. Each call adds `elapsed` to those of the attempts that the last call saw.
@@ -63,7 +75,7 @@ pub(crate) fn age_and_prune(
         it.age = same.map_or(Duration::ZERO, |(_, age)| age.saturating_add(elapsed));
         ages.insert(name, (it.modified, it.age));
     }
-    remove_excess(archived, retention);
+    remove_excess(dir, archived, retention);
     if ages == known {
         return Ok(());
     }
@@ -72,16 +84,16 @@ pub(crate) fn age_and_prune(
     fs::rename(draft, path)
 }
 
-fn remove_excess(mut archived: Vec<Archived>, retention: &Retention) -> usize {
+fn remove_excess(dir: &DataDir, mut archived: Vec<Archived>, retention: &Retention) -> usize {
     archived.order_by_key(|it| (it.age, std::cmp::Reverse(it.modified)));
     let (mut kept, mut bytes, mut removed) = (0, 0, 0);
     for archived in archived {
         remove_tmp(archived.dir.path());
-        if archived.age > retention.age {
-            removed += usize::from(archived.remove());
-        } else if archived.is_only_copy() {
-            continue;
-        } else if kept >= retention.count || bytes + archived.size.bytes > retention.bytes {
+        let is_old = archived.age > retention.age;
+        if archived.is_only_copy() {
+            removed += usize::from(is_old && Loss::Expired.delete(dir, &archived));
+        } else if is_old || kept >= retention.count || bytes + archived.size.bytes > retention.bytes
+        {
             removed += usize::from(archived.remove());
         } else {
             (kept, bytes) = (kept + 1, bytes + archived.size.bytes);
@@ -136,6 +148,37 @@ impl Archived {
 
     pub fn remove(&self) -> bool {
         try_remove(self.dir.path())
+    }
+}
+
+impl Loss {
+    /// Deletes the attempt's directory, and records that. Returns whether it is gone.
+    pub fn delete(self, dir: &DataDir, archived: &Archived) -> bool {
+        let record = self.records(dir).join(archived.dir.path().file_name().unwrap_or_default());
+        let write = || fs::create_dir_all(self.records(dir)).and(create_private(&record));
+        // The record comes first, in case of a crash. A full disk may accept it only afterwards.
+        let (recorded, is_gone) = (write(), archived.remove());
+        if let Err(error) = recorded.or_else(|_| write()) {
+            warn!(%error, "cannot record a deletion, so its owner is not told");
+        }
+        is_gone
+    }
+
+    pub fn recorded(self, dir: &DataDir) -> impl Iterator<Item = AttemptId> + use<> {
+        let all = fs::read_dir(self.records(dir)).into_iter().flatten().flatten();
+        all.filter_map(|it| it.file_name().to_str()?.parse().ok())
+    }
+
+    pub fn forget(self, dir: &DataDir, attempt: AttemptId) {
+        // A record that remains is only reported again.
+        let _ = fs::remove_file(self.records(dir).join(attempt.to_string()));
+    }
+
+    fn records(self, dir: &DataDir) -> PathBuf {
+        dir.root().join(match self {
+            Loss::Evicted => "deleted",
+            Loss::Expired => "expired",
+        })
     }
 }
 

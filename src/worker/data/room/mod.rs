@@ -9,7 +9,7 @@ mod stores;
 use std::io;
 
 use self::order::{Cost, Item, Need, Stores, Usage};
-pub(crate) use self::stores::{CHUNKS, forget_deletion, recent_deletions};
+pub(crate) use self::stores::CHUNKS;
 use super::attempt_dir::{DataDir, is_full};
 use super::cache::{self, Kind, Limits};
 use crate::system::space::Resource;

@@ -9,18 +9,15 @@ use std::{
 use tracing::warn;
 
 use super::order::{Cost, Item, Stores};
-use crate::data::attempt_dir::{Archived, DataDir, create_private, remove_tree};
+use crate::data::attempt_dir::{Archived, DataDir, Loss, remove_tree};
 use crate::data::cache::{self, Kind};
 use crate::data::settings::setup::Entry;
 use crate::system::env::JOB_USER;
 use crate::system::space::{Amount, Resource, Space};
 use crate::system::tree;
-use drigs_core::model::AttemptId;
 
 /// The directory of the [chunk cache](crate::agent::staging::Cache).
 pub const CHUNKS: &str = "cache";
-/// The directory with an empty file for each attempt whose only copy was deleted, until the leader has been told.
-const DELETED: &str = "deleted";
 const BLOCK_SIZE: u64 = 4096;
 
 #[derive(Debug)]
@@ -53,15 +50,7 @@ impl Stores for DataDir {
             Key::Attempt(archived) if item.cost == Cost::OnlyCopy => {
                 let path = archived.dir.path();
                 warn!(path = %path.display(), "files that are stored nowhere else fill the disk; deleting some");
-                let record = self.root().join(DELETED).join(path.file_name().unwrap_or_default());
-                let write =
-                    || fs::create_dir_all(self.root().join(DELETED)).and(create_private(&record));
-                // The record comes first, in case of a crash. A full disk may accept it only afterwards.
-                let (recorded, is_gone) = (write(), archived.remove());
-                if let Err(error) = recorded.or_else(|_| write()) {
-                    warn!(%error, "cannot record a deletion, so its owner is not told");
-                }
-                is_gone
+                Loss::Evicted.delete(self, archived)
             }
             Key::Attempt(archived) => archived.remove(),
         }
@@ -98,16 +87,6 @@ pub fn cache(entry: Entry, resource: Resource, up_to: Cost) -> Option<Item<Key>>
         Resource::Inodes => tree::usage(entry.path()).map_or(0, |it| it.inodes),
     })?;
     Some(item(Key::Cache(entry), cost, size, age))
-}
-
-/// Returns the attempts whose only copy was deleted, until [`forget_deletion`].
-pub fn recent_deletions(dir: &DataDir) -> impl Iterator<Item = AttemptId> + use<> {
-    list(&dir.root().join(DELETED)).filter_map(|it| it.file_name().to_str()?.parse().ok())
-}
-
-pub fn forget_deletion(dir: &DataDir, attempt: AttemptId) {
-    // A record that remains is only reported again.
-    let _ = fs::remove_file(dir.root().join(DELETED).join(attempt.to_string()));
 }
 
 fn add_attempt(items: &mut Vec<Item<Key>>, archived: Archived, resource: Resource) {

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::data::attempt_dir::{
-    Ended, Exit, KEEP, Retention, StopCause, Stopped, age_and_prune, prune,
+    Ended, Exit, KEEP, Loss, Retention, StopCause, Stopped, age_and_prune, prune,
 };
 use crate::data::settings::setup::Entry;
 use drigs_core::model::{Bytes, EndReason, Timestamp};
@@ -86,13 +86,15 @@ fn all_stores_give_way_in_one_order() {
     }
     assert_eq!(delete_one(filled_by_others), 0);
     assert!([&in_use, &unsaved, &stopped].iter().all(|it| it.exists()));
-    assert_eq!(recent_deletions(&dir).count(), 0);
+    assert_eq!(Loss::Evicted.recorded(&dir).count(), 0);
 
     assert_eq!(delete_one(Usage { used: 3 * MIB, free: 0 }), 1);
-    let [deleted] = Vec::from_iter(recent_deletions(&dir))[..] else { panic!("not recorded") };
+    let [deleted] = Vec::from_iter(Loss::Evicted.recorded(&dir))[..] else {
+        panic!("not recorded")
+    };
     assert!(dir.find(deleted).is_none() && in_use.exists());
-    forget_deletion(&dir, deleted);
-    assert_eq!(recent_deletions(&dir).count(), 0);
+    Loss::Evicted.forget(&dir, deleted);
+    assert_eq!(Loss::Evicted.recorded(&dir).count(), 0);
 }
 
 /// hashicorp/nomad#3421: the limit on the number of finished allocations removed those that someone had to examine.
@@ -121,6 +123,7 @@ fn finished_attempts_age_only_while_the_worker_counts() {
         age_and_prune(&dir, &Retention::default(), day * days).unwrap();
         files.each_ref().map(|it| it.exists())
     };
+    fs::write(dir.finished().join("2.0.1").join(KEEP), "").unwrap();
     set_date(1, SystemTime::now() - day * 365);
     set_date(2, SystemTime::now() + day * 365);
     fs::write(dir.root().join("ages.json"), "{\"1.0.1\":").unwrap();
@@ -128,6 +131,9 @@ fn finished_attempts_age_only_while_the_worker_counts() {
     // Another attempt has taken the name.
     set_date(3, SystemTime::now() + day);
     assert_eq!(kept_after(1), [false, false, true]);
+    // The owner is told only of files that were stored nowhere else.
+    assert_eq!(Vec::from_iter(Loss::Expired.recorded(&dir)), ["2.0.1".parse().unwrap()]);
+    assert_eq!(Loss::Evicted.recorded(&dir).count(), 0);
 }
 
 /// google/wireit#1481: an entry that is needed, but not read, must not count as old.

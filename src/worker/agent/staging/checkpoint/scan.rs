@@ -57,6 +57,9 @@ const UNREADABLE: &str =
     "that was unreadable, or changed while it was read; any earlier stored version is kept";
 const MAX_NAMES: usize = 20;
 
+/// How far the clock of a file server may be ahead.
+const MAX_CLOCK_SKEW: std::time::Duration = std::time::Duration::from_secs(60);
+
 impl Scanner {
     /// Returns `None` if there is no checkpoint directory, and fails with [`blob::Error::Changed`] during a save that must be awaited.
     /// `signalled` is the time of the attempt's [stop marker](crate::data::attempt_dir::AttemptDir::stop_marker).
@@ -73,6 +76,10 @@ impl Scanner {
         let listing = Listing::read(&dir).map_err(io_error("read", &path))?;
         let elapsed =
             self.scanned_at.replace(Instant::now()).map(|it| it.elapsed()).unwrap_or_default();
+        // After the clock was set back, new checkpoints would look older than the job, and never be uploaded.
+        self.watch
+            .started
+            .take_if(|at| at.elapsed().is_err_and(|it| it.duration() > MAX_CLOCK_SKEW));
         let shim = self.shim;
         // Call it after the listing, so that no writer has begun since.
         let prepare = |activity: &mut Activity, listing: &Listing, writer: Writer| {
