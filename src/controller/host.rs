@@ -15,6 +15,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 use tracing::{info, warn};
 
 use drigs_client::api::machines::{KnownLineage, Management, files};
+use drigs_core::model::contest::{self, Counts, Work};
 
 #[derive(Debug, Default)]
 pub struct Host {
@@ -22,6 +23,8 @@ pub struct Host {
     /// The hash of this controller's program.
     pub program: String,
     pub lineage: KnownLineage,
+    /// The writes that the machine knew of when it rebuilt the cluster, if it has just done so.
+    pub earlier: Counts,
     pub moved: BTreeMap<u64, String>,
     on_probation: AtomicBool,
 }
@@ -39,9 +42,16 @@ impl Host {
         let management = fs::read_link(data_dir.join(Management::FILE)).ok()?;
         let root = management.parent()?.parent()?.to_owned();
         let Launch { program } = read(&root.join(files::CONTROLLER_LAUNCH));
+        let lineage: KnownLineage = read(&root.join(files::LINEAGE));
+        let Work { writes, mut earlier, .. } = match lineage.next {
+            Some(_) => read(&root.join(files::LINEAGE).with_file_name(files::WORK)),
+            None => Work::default(),
+        };
+        contest::merge(&mut earlier, &writes);
         Some(Arc::new(Host {
             on_probation: AtomicBool::new(!is_committed(&root, &program)),
-            lineage: read(&root.join(files::LINEAGE)),
+            lineage,
+            earlier,
             moved: read(&root.join(files::MOVED)),
             root,
             program,

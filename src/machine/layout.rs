@@ -66,6 +66,7 @@ entries! {
     /// Exists while the agent runs, and after it has crashed.
     agent_starts = "agent-starts.json",
     restoring = "controller-restoring",
+    restore_source = "controller-restoring.source",
     worker = "worker",
     backups = "backups",
     /// Exists from the first step of a new installation until the settings are written.

@@ -6,13 +6,15 @@ use std::{
     time::Duration,
 };
 
+use tracing::warn;
+
 use crate::{
-    agent::controller,
-    layout::{Layout, Readers, create_dir, load, rename, save, write},
+    agent::{backups, controller},
+    layout::{Layout, Readers, create_dir, load, load_if_present, rename, save, write},
     leave::stop_jobs,
 };
-use drigs_client::api::machines::{FreshIds, KnownLineage, MachineOrders};
-use drigs_core::model::{AttemptId, Problem, ProblemKind};
+use drigs_client::api::machines::{FreshIds, KnownLineage, MachineOrders, Management, files};
+use drigs_core::model::{AttemptId, Problem, ProblemKind, contest::Work, revocations::Revocations};
 use drigs_worker::agent::connection::identity::Identity;
 
 /// The file in a directory of `set-aside` that says what is there.
@@ -29,8 +31,38 @@ pub fn store(layout: &Layout, known: &KnownLineage) -> anyhow::Result<()> {
     save(&layout.lineage(), known, layout.config_readers()).map(drop)
 }
 
+/// Returns what the machine has last heard about a cluster's writes.
+pub fn work(layout: &Layout) -> Option<Work> {
+    load(&layout.lineage().with_file_name(files::WORK)).ok()
+}
+
+pub fn store_work(layout: &Layout, work: &Work) -> anyhow::Result<()> {
+    save(&layout.lineage().with_file_name(files::WORK), work, layout.config_readers()).map(drop)
+}
+
+/// Adds the revocations on this machine, also its controller's, to `all`, and stores the result.
+pub fn keep_revocations(layout: &Layout, all: &mut Revocations) -> anyhow::Result<()> {
+    let own = layout.lineage().with_file_name(files::REVOCATIONS);
+    for path in [&own, &layout.controller().join(files::REVOCATIONS)] {
+        match load_if_present::<Revocations>(path) {
+            Ok(found) => all.merge(found.unwrap_or_default().list),
+            // The cluster and the other machines have them too.
+            Err(error) => warn!(error = format!("{error:#}"), "skipping a list of revoked tokens"),
+        }
+    }
+    save(&own, all, Readers::Owner).map(drop)
+}
+
+/// Sets the data of a stopped, damaged controller aside. It gets no note, because the cluster lacks nothing.
+pub fn set_damaged_aside(layout: &Layout) -> anyhow::Result<()> {
+    let dir = new_directory(layout)?.join("controller");
+    warn!(path = %dir.display(), "setting the damaged controller's data aside");
+    rename(&layout.controller(), &dir)
+}
+
 /// Sets the data of a stopped controller aside, and returns the note about it. `why` completes that sentence.
 pub fn set_aside(layout: &Layout, why: &str) -> anyhow::Result<Option<String>> {
+    keep_revocations(layout, &mut Revocations::default())?;
     let Some(cluster_id) = controller::cluster_id(layout) else {
         return controller::retire(layout).map(|()| None);
     };
@@ -46,11 +78,14 @@ pub fn set_aside(layout: &Layout, why: &str) -> anyhow::Result<Option<String>> {
 /// Returns a problem about the latest data that was set aside.
 pub fn problem(layout: &Layout) -> Option<Problem> {
     let notes = fs::read_dir(layout.set_aside()).ok()?.flatten().map(|it| it.path().join(NOTE));
-    let note = notes.filter(|it| it.exists()).max()?;
-    note.metadata().ok()?.modified().ok()?.elapsed().ok().filter(|age| *age < LISTED_FOR)?;
+    // A note from the future counts as the oldest that is still listed.
+    let dated = |it: PathBuf| {
+        Some((it.metadata().ok()?.modified().ok()?.elapsed().unwrap_or(LISTED_FOR), it))
+    };
+    let (_, note) = notes.filter_map(dated).min().filter(|(age, _)| *age <= LISTED_FOR)?;
     let remedy = format!(
-        "if anything is missing, `drigs cluster backup FILE --data-dir DIR` makes a backup of it; otherwise delete {}",
-        layout.set_aside().display()
+        "if anything is missing, `drigs cluster backup FILE --data-dir DIR` makes a backup of it, and with DRIGS stopped on all machines, `sudo drigs init --restore {0}` returns to it and sets the current data aside; deleting that directory ends this notice, and loses that data for good",
+        note.parent()?.display()
     );
     Some(Problem::new(ProblemKind::Lineage, fs::read_to_string(note).ok()?.trim(), remedy))
 }
@@ -95,7 +130,14 @@ fn conflicts(dir: &Path, fresh: Option<FreshIds>) -> Vec<PathBuf> {
 fn new_directory(layout: &Layout) -> anyhow::Result<PathBuf> {
     let dir = layout.set_aside().join(now());
     create_dir(&layout.set_aside(), Readers::Owner)?;
-    create_dir(&dir, Readers::Owner).map(|()| dir)
+    create_dir(&dir, Readers::Owner)?;
+    // With these, a new machine can restore the directory.
+    for (from, to) in [(layout.management(), Management::FILE), (layout.state(), backups::STATE)] {
+        if from.exists() {
+            write(&dir.join(to), fs::read(from)?, Readers::Owner)?;
+        }
+    }
+    Ok(dir)
 }
 
 fn now() -> String {

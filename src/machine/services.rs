@@ -1,11 +1,17 @@
 //! Starts and stops a machine's services, as systemd units or as child processes.
 
-use std::{collections::BTreeMap, process::Stdio, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io::{self, BufRead as _, BufReader, PipeReader, Write as _},
+    process::Stdio,
+    time::Duration,
+};
 
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     process::{Child, Command},
+    sync::watch,
     time::timeout,
 };
 
@@ -18,7 +24,14 @@ use crate::{
 pub enum Services {
     /// Holds what [`systemd::start`] has last seen.
     Systemd(BTreeMap<Service, Option<u64>>),
-    Children(Layout, BTreeMap<Service, Child>),
+    Children(Layout, BTreeMap<Service, Process>),
+}
+
+pub struct Process {
+    child: Child,
+    error: watch::Receiver<Option<String>>,
+    /// The error of the service's previous process.
+    previous_error: Option<String>,
 }
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -39,7 +52,7 @@ impl Services {
                 return systemd::start(service, seen.entry(service).or_default()).await;
             }
         };
-        let found = match children.get_mut(&service).map(Child::try_wait).transpose()? {
+        let found = match children.get_mut(&service).map(|it| it.child.try_wait()).transpose()? {
             Some(None) => return Ok(Found::Running),
             Some(Some(status)) if !status.success() => Found::Failed,
             Some(Some(_)) | None => Found::Stopped,
@@ -47,17 +60,36 @@ impl Services {
         let mut command = Command::new(layout.agent_program());
         command.args(["machine", "run", service.name(), "--dir"]).arg(&layout.root);
         command.arg("--parent").arg(std::process::id().to_string());
+        let (sender, error) = watch::channel(None);
+        // A daemon cannot store its last error, because that may be about the disk.
+        if service != Service::Machine {
+            let (reader, writer) = io::pipe()?;
+            std::thread::Builder::new().spawn(move || forward(reader, &sender))?;
+            command.stderr(writer);
+        }
         // In a process group of its own, a service is stopped by its parent, and not by the terminal.
         let child = command.current_dir("/").stdin(Stdio::null()).process_group(0).spawn();
         let path = layout.agent_program();
-        children.insert(service, child.with_context(|| format!("cannot run {}", path.display()))?);
+        let child = child.with_context(|| format!("cannot run {}", path.display()))?;
+        let previous_error = children.get(&service).and_then(|it| it.error.borrow().clone());
+        children.insert(service, Process { child, error, previous_error });
         Ok(found)
+    }
+
+    /// Returns the error of a daemon that [`Services::start`] has just found failed.
+    pub async fn last_error(&self, service: Service) -> Option<String> {
+        match self {
+            Services::Systemd(_) => {
+                systemd::recent_log(service).await.ok()?.lines().rev().find_map(error_in)
+            }
+            Services::Children(_, children) => children.get(&service)?.previous_error.clone(),
+        }
     }
 
     /// Stops a service, and waits until it has ended.
     pub async fn stop(&mut self, service: Service) -> anyhow::Result<()> {
         let Services::Children(_, children) = self else { return systemd::stop(service).await };
-        let Some(mut child) = children.remove(&service) else { return Ok(()) };
+        let Some(Process { mut child, .. }) = children.remove(&service) else { return Ok(()) };
         if let Some(pid) = child.id().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)) {
             kill_process(pid, Signal::TERM)?;
         }
@@ -81,4 +113,24 @@ impl Services {
             Services::Children(..) => String::from("the output of the --foreground command"),
         }
     }
+}
+
+/// Copies a daemon's log to this process's, and keeps the last error.
+fn forward(log: PipeReader, error: &watch::Sender<Option<String>>) {
+    for mut line in BufReader::new(log).split(b'\n').map_while(Result::ok) {
+        if let Some(found) = error_in(&String::from_utf8_lossy(&line)) {
+            error.send_replace(Some(found));
+        }
+        line.push(b'\n');
+        // The daemon must not block when nobody reads the log.
+        let _ = io::stderr().write_all(&line);
+    }
+}
+
+/// Recognizes the line that a daemon prints when it exits with an error.
+fn error_in(line: &str) -> Option<String> {
+    let (program, error) = line.split_once(": ")?;
+    ["drigs-controller", "drigs-worker", "drigs", "error"]
+        .contains(&program)
+        .then(|| error.to_owned())
 }

@@ -3,6 +3,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use anyhow::{Context as _, bail, ensure};
@@ -132,6 +133,14 @@ pub async fn stop(service: Service) -> anyhow::Result<()> {
 /// Returns the command that shows a service's log.
 pub fn journal(service: Service) -> String {
     format!("journalctl {} drigs-{}", if is_root() { "-eu" } else { "--user -eu" }, service.name())
+}
+
+/// Returns the end of what a service has logged since about the agent's last round.
+pub async fn recent_log(service: Service) -> anyhow::Result<String> {
+    let mut command = Command::new("journalctl");
+    command.args([if is_root() { "--unit" } else { "--user-unit" }, &unit(service)]);
+    command.args(["--boot", "--since=-20s", "--lines=100", "--output=cat"]);
+    tokio::time::timeout(Duration::from_secs(2), output(&mut command)).await?
 }
 
 /// Disables an earlier installation's unit, and renames its files, which could override the account.

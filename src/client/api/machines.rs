@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::api::SecretValue;
-use drigs_core::model::{Bytes, Contender, Lineage, Millis, Problem, Timestamp, TokenHash};
+use drigs_core::model::{
+    Bytes, Contender, Lineage, Millis, Problem, Timestamp, TokenHash, revocations::Revocations,
+};
 
 /// The credentials and settings that all candidates share. A controller manages machines if its data directory has this file.
 #[derive(Clone, Serialize, Deserialize, derive_more::Debug)]
@@ -41,6 +43,10 @@ pub mod files {
     pub const LINEAGE: &str = "controller-config/lineage.json";
     /// The controllers' addresses by id, where they differ from those in the Raft membership.
     pub const MOVED: &str = "controller-config/moved.json";
+    /// The last [`Work`](drigs_core::model::contest::Work) that a leader has told the machine, beside [`LINEAGE`].
+    pub const WORK: &str = "work.json";
+    /// The [`Revocations`](super::Revocations) of the machine, beside [`LINEAGE`], and of its controller, in the data directory.
+    pub const REVOCATIONS: &str = "revocations.json";
 
     pub fn program(hash: &str) -> String {
         format!("programs/{hash}/drigs")
@@ -126,6 +132,30 @@ pub struct MachineHealth {
     pub unreachable: Vec<u64>,
     /// The report's `problems`, with their parts.
     pub problems: Vec<Problem>,
+    /// The machine's clock. `None` from an agent that does not compare the lineages' writes either.
+    pub now: Option<Timestamp>,
+    /// Whether its controller cannot run again with its data.
+    pub is_damaged: bool,
+    /// The lineages that have answered the machine.
+    pub contenders: Vec<Contender>,
+    /// The digest of a candidate's revocations.
+    pub revocations_digest: Option<u64>,
+    /// Those revocations, unless the leader is known to have them.
+    pub revocations: Option<Revocations>,
+}
+
+/// An admin's choice of the cluster that goes on.
+#[derive(Clone, Debug)]
+pub struct ClusterChoice {
+    pub cluster_id: String,
+    /// The clusters whose loss the admin has confirmed. Without any, the call only asks.
+    pub losers: Vec<String>,
+}
+
+#[derive(Clone, Debug)]
+pub struct ChoiceEffects {
+    /// Describes what each other cluster would lose, by its id.
+    pub losses: BTreeMap<String, String>,
 }
 
 impl MachineReport {
@@ -155,6 +185,8 @@ pub struct MachineOrders {
     pub names: BTreeMap<String, String>,
     pub feature_level: u32,
     pub fresh_ids: Option<FreshIds>,
+    /// The leader's revocations, if they differ from the machine's.
+    pub revocations: Option<Revocations>,
 }
 
 /// The lowest job id and attempt number that a rebuilt cluster gives out. Another lineage may have used them too.

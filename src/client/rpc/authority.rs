@@ -58,6 +58,8 @@ fn new_key() -> Result<KeyPair, Error> {
 
 fn ca_params(now: Timestamp, lifetime: Millis) -> Result<CertificateParams, Error> {
     let mut params = params(NAME, Vec::new(), now, lifetime)?;
+    // A CA is never renewed, so it must also be valid if the clock was ahead.
+    params.not_before = date_time_ymd(1970, 1, 2);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)

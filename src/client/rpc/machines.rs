@@ -10,8 +10,8 @@ use uuid::Uuid;
 use crate::api::{
     ApiError, ErrorKind,
     machines::{
-        KeyFiles, MachineJoin, MachineJoined, MachineOrders, MachineReport, MachineView,
-        ProgramChunk, UpgradeOrder,
+        ChoiceEffects, ClusterChoice, KeyFiles, MachineJoin, MachineJoined, MachineOrders,
+        MachineReport, MachineView, ProgramChunk, UpgradeOrder,
     },
 };
 use crate::rpc::{
@@ -94,6 +94,8 @@ calls! {
         fn put_program(ProgramChunk) -> () [ProgramChunk, Nothing, 60];
         /// Orders an upgrade. The order expires within seconds unless it is repeated.
         fn upgrade(UpgradeOrder) -> MachineView [UpgradeOrder, MachineView, 5];
+        /// Tells this controller which of the lab's clusters goes on. It needs no leader.
+        fn choose(ClusterChoice) -> ChoiceEffects [ClusterChoice, ChoiceEffects, 5];
     }
 }
 

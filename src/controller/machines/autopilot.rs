@@ -13,11 +13,12 @@ use tracing::{info, warn};
 use uuid::Uuid;
 
 use super::{
-    contender::{Lineages, fresh_ids},
-    health::{Facts, WARM_UP},
+    contender::{Lineages, answer_older_agent, fresh_ids, stored_work},
+    health::{Facts, MAX_CLOCK_OFFSET, WARM_UP},
     observation::{Starting, is_caught_up, is_reachable, observe, role, spares},
     recorder::{self, Alerts},
     registry::{Machine, Registry},
+    revocations,
     survey::{Survey, check_ports},
 };
 use crate::{
@@ -30,7 +31,10 @@ use crate::{
 };
 use drigs_client::api::{
     ApiError, ErrorKind, MemberAction,
-    machines::{MachineOrders, MachineReport, MachineRole, MachineView, UpgradeOrder},
+    machines::{
+        ChoiceEffects, ClusterChoice, MachineOrders, MachineReport, MachineRole, MachineView,
+        UpgradeOrder,
+    },
 };
 use drigs_core::autopilot::{Change, Health, next_change};
 use drigs_core::level::LAB_LEVEL;
@@ -94,7 +98,14 @@ impl Autopilot {
             lineages: Mutex::default(),
         });
         let this = autopilot.clone();
-        let loops = async move { tokio::join!(this.run(), this.survey(), this.record()) };
+        let loops = async move {
+            tokio::join!(
+                this.run(),
+                this.survey(),
+                this.record(),
+                revocations::publish(&this.replica.raft)
+            )
+        };
         drigs_client::spawn(stopping.clone().run_until_cancelled_owned(loops));
         autopilot
     }
@@ -110,12 +121,26 @@ impl Autopilot {
             self.check_cluster(report.health.is_none().then_some(&report.cluster_id))?;
         let is_rival = report.health.is_some() && report.cluster_id != cluster_id;
         // A controller from before a restore or recovery is no member, whatever its id.
-        let is_outdated = report.cluster_id != cluster_id && report.controller.take().is_some();
-        match is_rival {
-            true => self.lineages.lock().saw_rival(&report),
-            false => self.registry.lock().record(report.clone())?,
+        let is_outdated =
+            !is_rival && report.cluster_id != cluster_id && report.controller.take().is_some();
+        self.lineages.lock().saw(&report, &cluster_id);
+        if !is_rival {
+            self.registry.lock().record(report.clone(), self.replica.clock.now())?;
         }
         let is_leader = self.replica.term().is_some() && self.replica.read_barrier().await.is_ok();
+        let revocations = match report
+            .health
+            .as_ref()
+            .filter(|_| is_leader && !is_rival && report.address.is_some())
+        {
+            Some(health) => revocations::exchange(&self.replica, health).await?,
+            None => None,
+        };
+        let mut own = self.lineages.lock().own(raft, &self.host);
+        if !is_leader {
+            own.work = stored_work(raft, &cluster_id).await;
+        }
+        own.now = self.replica.clock.now();
         // Read before the members: a controller stops being `starting` only after it was added.
         let starting = self.progress.lock().starting.filter(|it| it.machine == report.machine);
         let members = raft.status().members;
@@ -125,6 +150,8 @@ impl Autopilot {
             members: members.iter().map(|it| (it.id, it.address.clone())).into_map(),
             feature_level: raft.read(|state| state.counters.feature_level),
             fresh_ids: raft.read(|state| fresh_ids(&state.counters)),
+            contender: Some(own),
+            revocations,
             ..MachineOrders::default()
         };
         let (mut registry, lineages) = (self.registry.lock(), self.lineages.lock());
@@ -132,7 +159,9 @@ impl Autopilot {
         orders.names = registry.all().filter_map(named).into_map();
         let rivals = lineages.rivals().filter_map(|it| it.address.clone());
         orders.candidates = orders.names.values().cloned().chain(rivals).collect();
-        orders.contender = Some(lineages.own(raft, &self.host));
+        if is_rival && report.health.as_ref().is_some_and(|it| it.now.is_none()) {
+            answer_older_agent(&mut orders, &report);
+        }
         if !is_leader || is_rival {
             return Ok(orders);
         }
@@ -170,8 +199,26 @@ impl Autopilot {
         let members = self.replica.raft.status().members;
         let mut problems =
             self.judge(&self.progress.lock(), &members, down, |facts| facts.problems());
-        problems.extend(self.lineages.lock().problems());
+        let (raft, lineages) = (&self.replica.raft, self.lineages.lock());
+        for mut problem in lineages.problems(&lineages.own(raft, &self.host)) {
+            let is_explained =
+                |it: &mut Problem| it.is(ProblemKind::Offline) && it.machine == problem.machine;
+            problem.controller = problems.extract_if(.., is_explained).find_map(|it| it.controller);
+            problems.push(problem);
+        }
+        problems.extend(raft.read(revocations::problem));
         problems
+    }
+
+    /// Returns the names of the machines that belong to another lineage.
+    pub(crate) fn rivals(&self) -> Vec<String> {
+        self.lineages.lock().rivals().map(|it| it.name.clone()).collect()
+    }
+
+    pub(super) fn choose(&self, choice: &ClusterChoice) -> Result<ChoiceEffects, ApiError> {
+        let mut lineages = self.lineages.lock();
+        let own = lineages.own(&self.replica.raft, &self.host);
+        lineages.choose(choice, own)
     }
 
     /// Returns this cluster's id. Fails unless `other` is this cluster, or one that it replaces.
@@ -235,6 +282,7 @@ impl Autopilot {
         };
         judge(&Facts {
             machines: self.registry.lock().all().collect(),
+            is_time_ahead: self.replica.clock.earlier_time().is_some(),
             members,
             down,
             dead_in: progress.down_since.iter().map(dead_in).into_map(),
@@ -271,8 +319,12 @@ impl Autopilot {
     /// Follows the replicated records and, on the leader, updates them.
     async fn record(&self) {
         let (raft, mut alerts) = (&self.replica.raft, Alerts::new());
+        let start_time =
+            || self.replica.clock.now().0.saturating_sub(self.started.elapsed().as_millis() as u64);
+        let mut started_at = start_time();
         loop {
             sleep(RECORD_INTERVAL).await;
+            let before = std::mem::replace(&mut started_at, start_time());
             if raft.living_leader().await.is_some() {
                 self.lineages.lock().saw_leader();
             }
@@ -289,10 +341,23 @@ impl Autopilot {
             let mut problems = self.problems(&status.unreachable());
             problems.extend(resource_problems::list(&self.replica, &self.storage));
             let lineage = self.lineages.lock().own(raft, &self.host).lineage;
+            let given_up = self.lineages.lock().given_up(&status.cluster_id);
             let mut changes = {
                 let registry = self.registry.lock();
+                let is_clock_wrong = before.abs_diff(started_at) > MAX_CLOCK_OFFSET.0
+                    || registry
+                        .candidates()
+                        .any(|it| it.clock_offset.unsigned_abs() > MAX_CLOCK_OFFSET.0);
                 raft.read(|it| {
-                    recorder::changes(it, &registry, &status.members, &self.host, lineage)
+                    let mut changes =
+                        recorder::changes(it, &registry, &status.members, &self.host, lineage);
+                    changes.extend(recorder::work(
+                        it,
+                        &self.host.earlier,
+                        given_up,
+                        is_clock_wrong,
+                    ));
+                    changes
                 })
             };
             changes.extend(raft.read(|state| alerts.update(problems, state)));

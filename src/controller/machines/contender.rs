@@ -1,26 +1,43 @@
-//! What a controller knows about its own lineage, and about the others that call it.
+//! What a controller knows about its own lineage and the others, and an admin's choice between them.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::Instant;
 
 use crate::{host::Host, raft::Raft};
-use drigs_client::api::machines::{FreshIds, MachineReport};
-use drigs_core::model::{Contender, Lineage, Problem, ProblemKind, lineage::rebuilds_before};
-use drigs_core::state::Counters;
+use drigs_client::api::{
+    ApiError, ErrorKind,
+    json::rfc3339,
+    machines::{ChoiceEffects, ClusterChoice, FreshIds, MachineOrders, MachineReport},
+};
+use drigs_core::level::REBUILDS_LEVEL;
+use drigs_core::model::contest::{ALL, Counts, Work, excess};
+use drigs_core::model::{
+    Collect as _, Contender, Lineage, Problem, ProblemKind, Timestamp, counted,
+    lineage::rebuilds_before,
+};
+use drigs_core::state::{Command, Counters, State};
 
 #[derive(Debug, Default)]
 pub struct Lineages {
     /// The start and the end of the latest period with a leader.
     led: Option<(Instant, Instant)>,
-    /// The candidates of other lineages by address: their latest report, and its time.
-    rivals: BTreeMap<String, (MachineReport, Instant)>,
+    /// The latest report of each machine of another lineage.
+    rivals: Recent<MachineReport>,
+    /// The other lineages by cluster id.
+    others: Recent<Contender>,
+    /// The chosen cluster by the id of the one that gives way to it.
+    choices: Recent<String>,
 }
+
+type Recent<T> = BTreeMap<String, (T, Instant)>;
 
 /// See [`Contender::is_working`].
 const WORKING_AFTER: Duration = Duration::from_secs(30);
 /// The longest time without a leader, or without a rival's report, that changes nothing.
 const MAX_GAP: Duration = Duration::from_secs(15);
+/// Time for which a choice also covers the loser's further writes.
+const CHOICE_HOLDS: Duration = Duration::from_secs(60);
 
 impl Lineages {
     pub fn saw_leader(&mut self) {
@@ -28,33 +45,120 @@ impl Lineages {
         self.led = Some((self.led_since().unwrap_or(now), now));
     }
 
-    pub fn saw_rival(&mut self, report: &MachineReport) {
-        self.rivals.retain(|_, (_, at)| at.elapsed() < MAX_GAP);
-        self.rivals.extend(report.address.clone().map(|at| (at, (report.clone(), Instant::now()))));
+    /// Notes what a report says about lineages other than `own`. Only a candidate is trusted to describe them.
+    pub fn saw(&mut self, report: &MachineReport, own: &str) {
+        let now = Instant::now();
+        self.rivals.retain(|_, (it, at)| at.elapsed() < MAX_GAP && it.machine != report.machine);
+        self.others.retain(|_, (_, at)| at.elapsed() < MAX_GAP);
+        let Some(health) = &report.health else { return };
+        if report.cluster_id != own {
+            self.rivals.insert(report.machine.to_string(), (report.clone(), now));
+        }
+        let is_other = |it: &&Contender| report.address.is_some() && it.lineage.cluster_id != own;
+        for other in health.contenders.iter().filter(is_other) {
+            let id = &other.lineage.cluster_id;
+            if other.yields_to.as_deref() == Some(own) {
+                self.choices.insert(id.clone(), (own.to_owned(), now));
+            }
+            let rank = |it: &Contender| (it.own_writes(), it.has_leader);
+            if self.others.get(id).is_none_or(|(known, _)| rank(known) <= rank(other)) {
+                self.others.insert(id.clone(), (other.clone(), now));
+            }
+        }
     }
 
     pub fn own(&self, raft: &Raft, host: &Host) -> Contender {
-        let cluster_id = raft.cluster_id();
-        let recorded = raft.read(|state| state.counters.lab.lineage.clone());
-        let lineage =
-            recorded.filter(|it| it.cluster_id == cluster_id).unwrap_or_else(|| Lineage {
-                rebuilds: rebuilds_before(raft.status().term),
-                ..host.lineage.of(&cluster_id)
-            });
-        let is_working = self.led_since().is_some_and(|it| it.elapsed() >= WORKING_AFTER);
-        Contender { lineage, is_working }
+        let (cluster_id, status) = (raft.cluster_id(), raft.status());
+        let (recorded, mut replaces, work) = raft.read(|state| {
+            let lab = &state.counters.lab;
+            (lab.lineage.clone(), lab.replaces.clone(), applied_work(state, &cluster_id))
+        });
+        let lineage = recorded.filter(|it| it.cluster_id == cluster_id).unwrap_or_else(|| {
+            Lineage { rebuilds: rebuilds_before(status.term), ..host.lineage.of(&cluster_id) }
+        });
+        replaces.extend(self.losers(&cluster_id).map(|id| (id.clone(), ALL)));
+        let chosen = recent(&self.choices, CHOICE_HOLDS).find(|(id, _)| **id == cluster_id);
+        let has_leader = self.led_since().is_some();
+        let is_copy = status.members.len() == 2
+            && status.members.iter().any(|it| it.id == status.id && !it.voter);
+        Contender {
+            lineage,
+            is_working: self.led_since().is_some_and(|it| it.elapsed() >= WORKING_AFTER),
+            has_leader,
+            is_lone_copy: is_copy && !has_leader,
+            work,
+            now: Timestamp::default(),
+            replaces,
+            yields_to: chosen.map(|(_, winner)| winner.clone()),
+        }
     }
 
     pub fn rivals(&self) -> impl Iterator<Item = &MachineReport> {
-        self.rivals.values().filter(|(_, at)| at.elapsed() < MAX_GAP).map(|(report, _)| report)
+        recent(&self.rivals, MAX_GAP).map(|(_, report)| report)
     }
 
-    pub fn problems(&self) -> impl Iterator<Item = Problem> {
-        self.rivals().map(|MachineReport { name, cluster_id, .. }| {
-            let cause = format!("it belongs to a second cluster of this lab, {cluster_id}");
-            let remedy = "let the machines of both reach each other; one cluster then gives way";
-            Problem::new(ProblemKind::Lineage, cause, remedy).on(name)
+    /// Returns the writes that a recent choice of `own` gives up.
+    pub fn given_up(&self, own: &str) -> Counts {
+        let count = |id: &String| Some((id.clone(), self.others.get(id)?.0.own_writes()?));
+        self.losers(own).filter_map(count).into_map()
+    }
+
+    pub fn choose(
+        &mut self,
+        choice: &ClusterChoice,
+        own: Contender,
+    ) -> Result<ChoiceEffects, ApiError> {
+        let (id, mut all) = (&choice.cluster_id, self.all_others());
+        all.insert(own.lineage.cluster_id.clone(), own);
+        let Some(winner) = all.remove(id).filter(|_| !all.is_empty()) else {
+            let message = format!(
+                "{id} is not one of two clusters that reach each other; `drigs status` lists them, if there are two"
+            );
+            return Err(ApiError::new(ErrorKind::NotFound, message));
+        };
+        if !winner.has_leader {
+            let message = format!(
+                "cluster {id} has no leader; start its voters, or run `sudo drigs init --recover` on one of its machines"
+            );
+            return Err(ApiError::new(ErrorKind::Conflict, message));
+        }
+        for loser in choice.losers.iter().filter(|it| all.contains_key(*it)) {
+            self.choices.remove(id);
+            self.choices.insert(loser.clone(), (id.clone(), Instant::now()));
+        }
+        Ok(ChoiceEffects {
+            losses: all.iter().map(|(id, it)| (id.clone(), loss(it, &winner))).into_map(),
         })
+    }
+
+    pub fn problems(&self, own: &Contender) -> Vec<Problem> {
+        let (own_id, mut problems) = (&own.lineage.cluster_id, Vec::new());
+        for (id, other) in self.all_others() {
+            let cause = format!(
+                "a second cluster of this lab, {id}, has {}; this one has {}",
+                loss(&other, own),
+                loss(own, &other)
+            );
+            let remedy = format!(
+                "if this lasts, keep this one with `drigs cluster choose {own_id}`, or the other with `drigs cluster choose {id}`; the writes of the one that you do not keep are set aside, and its jobs stop"
+            );
+            let problem = Problem::new(ProblemKind::Lineage, cause, remedy);
+            let mut machines = self.rivals().filter(|it| it.cluster_id == id).peekable();
+            problems.extend(machines.peek().is_none().then(|| problem.clone()));
+            problems.extend(machines.map(|it| problem.clone().on(&it.name)));
+        }
+        problems
+    }
+
+    fn all_others(&self) -> BTreeMap<String, Contender> {
+        let mut all =
+            self.rivals().map(|it| (it.cluster_id.clone(), Contender::default())).into_map();
+        all.extend(recent(&self.others, MAX_GAP).map(|(id, it)| (id.clone(), it.clone())));
+        all
+    }
+
+    fn losers(&self, winner: &str) -> impl Iterator<Item = &String> {
+        recent(&self.choices, CHOICE_HOLDS).filter(move |(_, it)| *it == winner).map(|(id, _)| id)
     }
 
     fn led_since(&self) -> Option<Instant> {
@@ -62,8 +166,66 @@ impl Lineages {
     }
 }
 
+/// Returns the work in the state and in the rest of the log, which may have been acknowledged although it is not applied here.
+pub async fn stored_work(raft: &Raft, cluster_id: &str) -> Option<Work> {
+    let (work, applied) = raft.read_at(|state| applied_work(state, cluster_id));
+    let (mut work, set_back) = (work?, raft.read(|state| state.counters.time_shifts.set_back));
+    for batch in raft.batches_after(applied.index).await? {
+        if batch
+            .commands
+            .iter()
+            .any(|it| matches!(it, Command::BeginGeneration { .. } | Command::SetTimeBack { .. }))
+        {
+            return None;
+        }
+        for _ in 0..batch.commands.iter().map(writes_in).sum::<usize>() {
+            *work.writes.get_mut(cluster_id)? += 1;
+            work.date(batch.at.before(set_back));
+        }
+    }
+    Some(work)
+}
+
+/// Adapts the answer to an older agent of another lineage, which gives way to any newer leader, whatever it loses.
+pub fn answer_older_agent(orders: &mut MachineOrders, report: &MachineReport) {
+    match orders.contender.as_mut().filter(|it| it.replaces.get(&report.cluster_id) == Some(&ALL)) {
+        // It learns the true values with its next report.
+        Some(Contender { lineage, .. }) => {
+            (lineage.rebuilt_at, lineage.is_unconfirmed) = (Timestamp(u64::MAX / 2), false)
+        }
+        None => orders.is_leader &= report.controller.is_none(),
+    }
+}
+
 /// Returns `None` if the cluster was never rebuilt.
 pub fn fresh_ids(counters: &Counters) -> Option<FreshIds> {
     let job = u64::from(counters.skipped_jobs.last()?) + 1;
     Some(FreshIds { job, attempt: counters.doubtful_attempts.saturating_add(1) })
+}
+
+fn writes_in(command: &Command) -> usize {
+    match command {
+        Command::Once { command, .. } => writes_in(command),
+        Command::Keyed { commands, .. } => commands.iter().map(writes_in).sum(),
+        _ => command.is_user_write().into(),
+    }
+}
+
+fn applied_work(state: &State, cluster_id: &str) -> Option<Work> {
+    (state.counters.feature_level >= REBUILDS_LEVEL).then(|| state.counters.lab.work(cluster_id))
+}
+
+/// Describes the writes that `of` has and `other` lacks.
+fn loss(of: &Contender, other: &Contender) -> String {
+    let (Some(own), Some(theirs)) = (&of.work, &other.work) else {
+        return String::from("an unknown number of writes that the other lacks");
+    };
+    let count = excess(&own.writes, &theirs.writes);
+    let last = (count > 0 && own.is_dated)
+        .then(|| format!(" (the last at {})", rfc3339(own.written_at.0)));
+    format!("{} that the other lacks{}", counted(count, "write"), last.unwrap_or_default())
+}
+
+fn recent<T>(all: &Recent<T>, limit: Duration) -> impl Iterator<Item = (&String, &T)> {
+    all.iter().filter(move |(_, (_, at))| at.elapsed() < limit).map(|(id, (it, _))| (id, it))
 }

@@ -16,6 +16,8 @@ use drigs_core::model::{Bytes, Millis, Problem, ProblemKind, Timestamp, counted}
 /// What a controller knows about the lab.
 pub struct Facts<'a> {
     pub machines: Vec<&'a Machine>,
+    /// Whether cluster time is ahead of the voters' clocks, which is a problem of its own.
+    pub is_time_ahead: bool,
     pub members: &'a [Member],
     /// The members that do not answer.
     pub down: &'a BTreeSet<NodeId>,
@@ -35,6 +37,9 @@ pub struct Facts<'a> {
 pub const WARM_UP: Duration = Duration::from_secs(15);
 /// Time that a backup may be late beyond one missed interval, and that the first may take.
 const BACKUP_GRACE: Millis = Millis::from_secs(120);
+/// The largest difference between two clocks that is no problem.
+pub const MAX_CLOCK_OFFSET: Millis = Millis::from_secs(60);
+const SET_CLOCK: &str = "compare `date` on the machines, and run `timedatectl set-ntp true` where it is wrong; the machine then continues by itself";
 const UPGRADE: &str =
     "run `drigs cluster upgrade FILE`, or `sudo drigs join --program FILE` on that machine";
 
@@ -50,7 +55,12 @@ impl Facts<'_> {
         let mut problems = match machine.is_online() {
             _ if report.leaving => return Vec::new(),
             true => {
-                [self.obstacles(machine), Vec::from_iter(self.stopped(machine, member))].concat()
+                let stopped = self.stopped(machine, member);
+                [self.obstacles(machine), Vec::from_iter(stopped)].concat()
+            }
+            false if machine.rejects_dates => {
+                let cause = "it cannot report, because by its clock the controller's certificate has expired or is not valid yet";
+                vec![Problem::new(ProblemKind::Clock, cause, SET_CLOCK)]
             }
             false => Vec::from_iter(self.offline(machine, member)),
         };
@@ -64,6 +74,14 @@ impl Facts<'_> {
                 failure.map(|it| Problem::new(ProblemKind::Port, it, self.open_port(machine))),
             );
             problems.extend(reported(report));
+            problems.extend(self.wrong_clock(machine, controller));
+            // A known cause replaces the guess that a port is closed.
+            if problems.iter().any(|it| {
+                it.controller.is_some() && (it.is(ProblemKind::Crash) || it.is(ProblemKind::Clock))
+            }) {
+                let guess = self.open_port(machine);
+                problems.retain(|it| !it.is(ProblemKind::Controller) && it.remedy != guess);
+            }
         }
         problems.into_iter().map(|it| it.on(&report.name)).collect()
     }
@@ -109,7 +127,29 @@ impl Facts<'_> {
         found
     }
 
+    fn wrong_clock(&self, machine: &Machine, controller: Option<NodeId>) -> Option<Problem> {
+        let offset = machine.clock_offset;
+        if self.is_time_ahead || offset.unsigned_abs() <= MAX_CLOCK_OFFSET.0 {
+            return None;
+        }
+        let by = Millis::from_secs((offset.unsigned_abs() + 500) / 1000);
+        let cause = format!(
+            "its clock is {by} {} cluster time",
+            if offset > 0 { "ahead of" } else { "behind" }
+        );
+        let controller = controller.filter(|it| self.down.contains(it));
+        Some(Problem { controller, ..Problem::new(ProblemKind::Clock, cause, SET_CLOCK) })
+    }
+
     fn open_port(&self, machine: &Machine) -> String {
+        let is_starting = |it: &&Machine| {
+            it.is_online()
+                && it.online_since.elapsed() < WARM_UP
+                && it.member(self.members).is_some()
+        };
+        if machine.member(self.members).is_some() && self.machines.iter().any(is_starting) {
+            return String::from("wait a few seconds, because a machine has just started");
+        }
         let others = self.machines.iter().filter(|it| it.report.name != machine.report.name);
         let others = others.filter_map(|it| it.report.address.as_ref()?.parse().ok());
         let commands =
@@ -134,10 +174,15 @@ impl Facts<'_> {
         let member = member.filter(|it| self.down.contains(&it.id))?;
         let cause =
             format!("its controller at {} is unreachable{}", member.address, self.outlook(member));
-        let remedy = format!(
-            "{}; `sudo drigs join` on that machine shows other causes",
-            self.open_port(machine)
-        );
+        let remedy = match &machine.report.health {
+            Some(health) if health.unreachable.contains(&member.id) => String::from(
+                "its own machine cannot call it either; if this lasts, `sudo drigs join` there shows the cause",
+            ),
+            Some(_) | None => format!(
+                "{}; `sudo drigs join` on that machine shows other causes",
+                self.open_port(machine)
+            ),
+        };
         Some(Problem::new(ProblemKind::Controller, cause, remedy))
     }
 
@@ -155,9 +200,8 @@ impl Facts<'_> {
             None => String::from("it is offline"),
         };
         let replace =
-            if member.is_some() { ", and have a spare or join another machine" } else { "" };
-        let remedy =
-            format!("start it; if it is gone for good, run `drigs worker forget {name}`{replace}");
+            if member.is_some() { "; then have a spare, or join another machine" } else { "" };
+        let remedy = start_or_forget(name) + replace;
         Some(Problem::new(ProblemKind::Offline, cause, remedy))
     }
 
@@ -204,7 +248,13 @@ impl Facts<'_> {
 
     fn old_backup(&self) -> Option<Problem> {
         let online = self.machines.iter().filter(|it| it.is_online());
-        let cause = match online.filter_map(|it| it.report.backup_at).max() {
+        // Each machine dates its backups by its own clock.
+        let taken_at = |it: &&Machine| {
+            Some(Timestamp(
+                it.report.backup_at?.0.saturating_add_signed(it.clock_offset.saturating_neg()),
+            ))
+        };
+        let cause = match online.filter_map(taken_at).max() {
             _ if self.uptime < WARM_UP => return None,
             None if self.uptime < BACKUP_GRACE.to_duration() => return None,
             None => String::from("no machine that is online has a complete backup"),
@@ -221,6 +271,13 @@ impl Facts<'_> {
         let remedy = "`drigs cluster machines` shows why backups fail; meanwhile, run `drigs cluster backup FILE`";
         Some(Problem::new(ProblemKind::Backup, cause, remedy))
     }
+}
+
+/// Returns the remedy for a machine that does not answer.
+pub fn start_or_forget(name: &str) -> String {
+    format!(
+        "start it; only if it is gone for good, run `drigs worker forget {name}`, which gives up its running jobs and unsaved results, and runs jobs twice if it is merely cut off"
+    )
 }
 
 /// Returns the problems that a machine's agent has found. A controller that keeps exiting cannot take over.

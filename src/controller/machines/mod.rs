@@ -8,7 +8,9 @@ mod observation;
 mod programs;
 mod recorder;
 mod registry;
+mod revocations;
 pub(crate) mod service;
 mod survey;
 
 pub use self::autopilot::Autopilot;
+pub(crate) use self::health::start_or_forget;

@@ -36,7 +36,9 @@ pub fn observe(
     // The machine was installed anew, or has been up for a long time without its controller.
     let is_broken = |since| {
         candidates(facts).filter(|it| it.is_at(&member.address)).any(|it| {
-            it.report.controller != Some(member.id) || is_overdue(it.online_since.max(since))
+            it.report.controller != Some(member.id)
+                || it.is_damaged()
+                || is_overdue(it.online_since.max(since))
         })
     };
     let is_unhealthy = machine.is_some_and(|it| !facts.obstacles(it).is_empty());

@@ -7,6 +7,8 @@ use tokio::time::Instant;
 use super::registry::{Machine, Registry};
 use crate::{host::Host, raft::Member};
 use drigs_client::api::machines::{MachineReport, UpgradeOrder};
+use drigs_core::level::REBUILDS_LEVEL;
+use drigs_core::model::contest::{Counts, excess};
 use drigs_core::model::{LabChange, LabProgram, Lineage, MachineRecord, Problem};
 use drigs_core::state::State;
 
@@ -61,6 +63,22 @@ pub fn changes(
         changes.push(LabChange::SetLineage(lineage));
     }
     changes
+}
+
+/// Returns the next change to the records that decide between lineages.
+pub fn work(
+    state: &State,
+    earlier: &Counts,
+    replaces: Counts,
+    is_clock_wrong: bool,
+) -> Option<LabChange> {
+    let lab = (state.counters.feature_level >= REBUILDS_LEVEL).then_some(&state.counters.lab)?;
+    if is_clock_wrong && (lab.work.is_dated || lab.work.rebuilt_at.is_some()) {
+        return Some(LabChange::DistrustTimes);
+    }
+    let is_new = excess(earlier, &lab.work.earlier) > 0
+        || replaces.iter().any(|(id, count)| lab.replaces.get(id) < Some(count));
+    is_new.then(|| LabChange::Supersede { earlier: earlier.clone(), replaces })
 }
 
 /// Returns the order that gives a machine the lab's program. There is none during another upgrade, and none for a machine that has

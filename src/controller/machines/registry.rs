@@ -1,6 +1,6 @@
 //! The latest report of each machine.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -10,8 +10,9 @@ use drigs_client::api::{
     ApiError, ErrorKind,
     machines::{MachineReport, UpgradeOrder},
 };
+use drigs_client::rpc::server::maybe_tls::has_rejected_dates;
 use drigs_core::{
-    model::{Collect as _, MachineRecord},
+    model::{Collect as _, MachineRecord, Timestamp},
     state::State,
 };
 
@@ -24,6 +25,10 @@ pub struct Machine {
     /// `None` if the machine is known only from its record.
     pub heard_at: Option<Instant>,
     pub online_since: Instant,
+    /// Milliseconds by which its clock was ahead of cluster time at its last report.
+    pub clock_offset: i64,
+    /// Whether it finds this controller's certificate expired or not valid yet.
+    pub rejects_dates: bool,
     /// When and why the machine's new controller could not be added.
     pub failure: Option<(Instant, String)>,
     upgrade: Option<(Instant, UpgradeOrder)>,
@@ -36,7 +41,9 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_MACHINES: usize = 1000;
 
 impl Registry {
-    pub fn record(&mut self, report: MachineReport) -> Result<(), ApiError> {
+    pub fn record(&mut self, report: MachineReport, time: Timestamp) -> Result<(), ApiError> {
+        let clock = report.health.as_ref().and_then(|it| it.now).unwrap_or(time);
+        let clock_offset = clock.0.wrapping_sub(time.0).cast_signed();
         let now = Instant::now();
         if let Some(machine) = self.0.get_mut(&report.machine) {
             if !machine.is_online() {
@@ -45,6 +52,7 @@ impl Registry {
             let done = report.upgrade.as_ref().map(|result| result.id);
             machine.upgrade.take_if(|(_, order)| Some(order.id) == done);
             (machine.report, machine.heard_at) = (report, Some(now));
+            machine.clock_offset = clock_offset;
             return Ok(());
         }
         let is_full = self.0.len() >= MAX_MACHINES;
@@ -58,7 +66,7 @@ impl Registry {
             );
             return Err(ApiError::new(ErrorKind::Conflict, message));
         }
-        self.0.insert(report.machine, Machine::new(report, Some(now)));
+        self.0.insert(report.machine, Machine { clock_offset, ..Machine::new(report, Some(now)) });
         Ok(())
     }
 
@@ -84,6 +92,12 @@ impl Registry {
             });
         }
         self.drop_obsolete(|uuid| state.worker_of(uuid).is_some(), members);
+        for (uuid, machine) in &mut self.0 {
+            let own = machine.report.address.as_ref().and_then(|it| it.parse::<SocketAddr>().ok());
+            let of_worker = state.worker_of(*uuid).and_then(|(_, it)| it.address.parse().ok());
+            machine.rejects_dates =
+                own.map(|it| it.ip()).into_iter().chain(of_worker).any(has_rejected_dates);
+        }
     }
 
     fn drop_obsolete(&mut self, has_worker: impl Fn(Uuid) -> bool, members: &[Member]) {
@@ -112,7 +126,16 @@ impl Registry {
 impl Machine {
     pub fn new(report: MachineReport, heard_at: Option<Instant>) -> Machine {
         let online_since = Instant::now();
-        Machine { report, heard_at, online_since, failure: None, upgrade: None, is_replaced: false }
+        Machine {
+            report,
+            heard_at,
+            online_since,
+            clock_offset: 0,
+            rejects_dates: false,
+            failure: None,
+            upgrade: None,
+            is_replaced: false,
+        }
     }
 
     pub fn is_online(&self) -> bool {
@@ -122,6 +145,13 @@ impl Machine {
     /// Whether the machine is an online candidate that is not leaving.
     pub fn is_candidate(&self) -> bool {
         self.is_online() && self.report.address.is_some() && !self.report.leaving
+    }
+
+    /// Whether its controller cannot run again with its data. A new program may be wrong about that.
+    pub fn is_damaged(&self) -> bool {
+        self.is_online()
+            && !self.is_upgrading()
+            && self.report.health.as_ref().is_some_and(|it| it.is_damaged)
     }
 
     /// Whether the machine is trying a new program, or may still return to its previous one.

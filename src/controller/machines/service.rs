@@ -23,8 +23,8 @@ use crate::{
 use drigs_client::api::{
     Api as _, ApiError, Consistency, ErrorKind, SecretValue, WorkerAction,
     machines::{
-        KeyFiles, MachineJoin, MachineJoined, MachineOrders, MachineReport, MachineView,
-        MachineWorker, Management, ProgramChunk, UpgradeOrder,
+        ChoiceEffects, ClusterChoice, KeyFiles, MachineJoin, MachineJoined, MachineOrders,
+        MachineReport, MachineView, MachineWorker, Management, ProgramChunk, UpgradeOrder,
     },
 };
 use drigs_client::rpc::{admit::Credentials, machines::MachineHandler};
@@ -130,7 +130,7 @@ impl MachineService {
         let offset = Millis::from_secs(self.replica.clock.now().0.abs_diff(join.now.0) / 1000);
         if offset > MAX_CLOCK_OFFSET {
             return Err(conflict(format!(
-                "this machine's clock differs from the cluster's by {offset}, and the limit is {MAX_CLOCK_OFFSET}; run `timedatectl set-ntp true` on the machine whose clock is wrong"
+                "this machine's clock differs from the cluster's by {offset}, and the limit is {MAX_CLOCK_OFFSET}; run `timedatectl set-ntp true` on the machine whose clock is wrong; if all are right, see `drigs status`"
             )));
         }
         let (name, own) = (&join.name, self.worker_id(join.machine));
@@ -271,6 +271,19 @@ impl MachineHandler for MachineService {
     async fn put_program(&self, caller: Credentials, chunk: ProgramChunk) -> Result<(), ApiError> {
         self.admin(&caller).await?;
         self.on_disk(move |dir| programs::write(dir, &chunk)).await
+    }
+
+    async fn choose(
+        &self,
+        caller: Credentials,
+        choice: ClusterChoice,
+    ) -> Result<ChoiceEffects, ApiError> {
+        let principal = self.admin(&caller).await?;
+        let effects = self.managed()?.autopilot.choose(&choice);
+        if !choice.losers.is_empty() {
+            principal.audit("choose a cluster", choice.cluster_id, &effects);
+        }
+        effects
     }
 
     async fn upgrade(

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::machines::Autopilot;
+use crate::machines::{Autopilot, start_or_forget};
 use crate::raft::{Member, NodeId};
 use drigs_client::api::{GpuView, WorkerView};
 use drigs_core::model::{Collect as _, Problem, ProblemKind};
@@ -25,8 +25,16 @@ pub fn list(
     let explained =
         problems.iter().filter(|it| it.is(ProblemKind::Offline) || it.is(ProblemKind::Disk));
     let explained = explained.filter_map(|it| it.machine.clone()).into_set();
-    problems
-        .extend(workers.iter().filter(|it| !explained.contains(&it.name)).filter_map(of_worker));
+    // These machines run, so starting or forgetting them is no remedy.
+    let is_running = |it: &&Problem| {
+        it.is(ProblemKind::Clock) || it.is(ProblemKind::Crash) && it.controller.is_none()
+    };
+    let mut running = lab.map_or_else(Vec::new, Autopilot::rivals);
+    running.extend(problems.iter().filter(is_running).filter_map(|it| it.machine.clone()));
+    let is_explained = |it: &WorkerView| {
+        explained.contains(&it.name) || it.state() == "UNREACHABLE" && running.contains(&it.name)
+    };
+    problems.extend(workers.iter().filter(|it| !is_explained(it)).filter_map(of_worker));
     problems.extend(gpus.iter().filter(|it| it.state == "QUARANTINED").map(of_gpu));
     problems
 }
@@ -40,9 +48,7 @@ fn of_controller(Member { id, address, .. }: &Member) -> Problem {
 fn of_worker(worker: &WorkerView) -> Option<Problem> {
     let (name, state) = (&worker.name, worker.state());
     let remedy = match state {
-        "UNREACHABLE" => {
-            format!("start it, or run `drigs worker forget {name}` if it is gone for good")
-        }
+        "UNREACHABLE" => start_or_forget(name),
         "UNHEALTHY" => String::from("remove the cause; the worker then recovers by itself"),
         _ => return None,
     };

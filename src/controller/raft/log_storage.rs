@@ -10,7 +10,7 @@ use std::{
 };
 
 use openraft::{
-    OptionalSend,
+    EntryPayload, OptionalSend,
     storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage},
 };
 use parking_lot::Mutex;
@@ -18,10 +18,12 @@ use tokio::sync::oneshot;
 
 use crate::blocking::BlockingExecutor;
 use crate::raft::{
-    types::{Entry, LogId, Types, Vote},
+    types::{Encoded, Entry, LogId, Types, Vote},
     wire,
 };
 use crate::store::{Done, Error, LogDb, LogSize, Record};
+use drigs_client::rpc::convert::decode_batch;
+use drigs_core::state::Batch;
 
 #[derive(Clone, Debug)]
 pub struct LogStorage {
@@ -101,6 +103,18 @@ impl LogStorage {
     /// Flushes queued writes and closes the log file.
     pub fn close(&self) {
         self.db.close();
+    }
+
+    /// Returns the commands after an index, committed or not. `None` if they are unreadable or too many.
+    pub async fn batches_after(&self, index: u64) -> Option<Vec<Batch>> {
+        const MAX_ENTRIES: u64 = 1000;
+        let last = self.last().filter(|it| it.index <= index + MAX_ENTRIES)?.index;
+        let entries = self.clone().try_get_log_entries(index + 1..=last).await.ok()?;
+        let batch = |entry: &Entry| match &entry.payload {
+            EntryPayload::Normal(Encoded(bytes)) => Some(decode_batch(bytes).ok()),
+            EntryPayload::Blank | EntryPayload::Membership(_) => None,
+        };
+        entries.iter().filter_map(batch).collect()
     }
 
     async fn durably(&self, request: impl FnOnce(&LogDb, Done)) -> io::Result<()> {

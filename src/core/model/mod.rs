@@ -50,7 +50,11 @@ pub use self::cluster::dataset::{
     NewDataset,
 };
 pub use self::cluster::idle_gpus::IdleGpuRule;
-pub use self::cluster::lab::{Contender, Lab, LabChange, LabProgram, Lineage, MachineRecord};
+pub use self::cluster::lab::{
+    Lab, LabChange, LabProgram, Lineage, MachineRecord,
+    contest::{self, Contender},
+    revocations,
+};
 pub use self::cluster::lineage;
 pub use self::cluster::notify::{
     DeliveryStatus, Destination, DestinationSettings, EncryptedUrl, Notified, Notify, NotifyEvent,

@@ -41,6 +41,8 @@ struct Incomplete;
 const NAME: &str = "%Y%m%dT%H%M%S%z";
 /// The end of the name of a backup that lacks data which the cluster has lost. Such a backup never displaces a complete one.
 const INCOMPLETE: &str = "-incomplete";
+/// A file in a backup that is dated in the future, with one byte for each complete backup that was taken after it.
+const SUCCESSORS: &str = "successors";
 const KEPT: usize = 3;
 const RETRY_AFTER: Duration = Duration::from_secs(600);
 /// Disk space that must remain after the job data is stored.
@@ -115,7 +117,24 @@ async fn take(layout: Layout, cluster: Cluster, every: Millis) -> anyhow::Result
     info!(path = %path.display(), "saved a backup");
     let (times, paths): (Vec<_>, Vec<_>) = list(&layout, suffix).into_iter().unzip();
     paths.iter().take(outdated(&times, every)).try_for_each(|old| remove(old))?;
-    result.context(Incomplete)
+    result.context(Incomplete)?;
+    rotate_future(&layout)
+}
+
+/// Counts a new backup against those that are dated in the future. Either clock may be the wrong one, so their dates decide nothing.
+fn rotate_future(layout: &Layout) -> anyhow::Result<()> {
+    for path in future(layout) {
+        match fs::read(path.join(SUCCESSORS)).map_or(0, |it| it.len()) + 1 {
+            KEPT.. => remove(&path)?,
+            count => write(&path.join(SUCCESSORS), "+".repeat(count), Readers::Owner)?,
+        }
+    }
+    Ok(())
+}
+
+fn future(layout: &Layout) -> Vec<PathBuf> {
+    let all = [INCOMPLETE, ""].into_iter().flat_map(|suffix| list_all(layout, suffix));
+    all.filter(|(at, _)| *at > wall_clock()).map(|(_, path)| path).collect()
 }
 
 /// Returns how many of the backups, oldest first, are no longer kept. One that follows a gap, as after a shutdown or a jump of the
@@ -133,7 +152,9 @@ async fn make_space(layout: &Layout, cluster: &Cluster) -> anyhow::Result<()> {
     let needed = Bytes(usage.iter().map(|it| it.used.0).sum::<u64>() + RESERVE.0);
     loop {
         let disk = rustix::fs::statvfs(layout.backups())?;
-        let (free, old) = (Bytes(disk.f_bavail.saturating_mul(disk.f_frsize)), list(layout, ""));
+        let free = Bytes(disk.f_bavail.saturating_mul(disk.f_frsize));
+        let mut old = list_all(layout, "");
+        old.sort_by_key(|(_, path)| !path.join(SUCCESSORS).exists());
         if free >= needed {
             return Ok(());
         }
@@ -148,13 +169,17 @@ async fn make_space(layout: &Layout, cluster: &Cluster) -> anyhow::Result<()> {
 
 /// Returns the past backups whose names end with `suffix`, oldest first.
 fn list(layout: &Layout, suffix: &str) -> Vec<(Timestamp, PathBuf)> {
+    list_all(layout, suffix).into_iter().filter(|(at, _)| *at <= wall_clock()).collect()
+}
+
+fn list_all(layout: &Layout, suffix: &str) -> Vec<(Timestamp, PathBuf)> {
     let dated = |entry: fs::DirEntry| {
         let name = entry.file_name();
         let at = jiff::Timestamp::strptime(NAME, name.to_str()?.strip_suffix(suffix)?).ok()?;
         Some((Timestamp(at.as_millisecond().try_into().ok()?), entry.path()))
     };
     let entries = fs::read_dir(layout.backups()).into_iter().flatten().flatten();
-    let mut found: Vec<_> = entries.filter_map(dated).filter(|it| it.0 <= wall_clock()).collect();
+    let mut found: Vec<_> = entries.filter_map(dated).collect();
     found.sort();
     found
 }
@@ -162,6 +187,21 @@ fn list(layout: &Layout, suffix: &str) -> Vec<(Timestamp, PathBuf)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_backup_from_the_future_goes_after_three_later_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        let layout = Layout::at(dir.path().to_owned());
+        for name in
+            ["20200101T000000+0000", "29990101T000000+0000", "29990102T000000+0000-incomplete"]
+        {
+            fs::create_dir_all(layout.backups().join(name)).unwrap();
+        }
+        for left in [2, 2, 0] {
+            rotate_future(&layout).unwrap();
+            assert_eq!((future(&layout).len(), list(&layout, "").len()), (left, 1));
+        }
+    }
 
     /// ossobv/planb#16: the first backup after a pause deleted the older ones.
     #[test]

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 use tracing::warn;
 
 use crate::layout::{Layout, Readers, load, save};
@@ -12,6 +13,12 @@ use drigs_worker::system::clock::{boot_id, wall_clock};
 /// A service keeps crashing if it has crashed [`MAX_CRASHES`] times within this period.
 pub const CRASH_PERIOD: Duration = Duration::from_secs(3600);
 pub const MAX_CRASHES: usize = 2;
+const MIN_RECOVERY: Duration = Duration::from_secs(20);
+
+/// Whether a service has run for clearly longer than between its last two crashes.
+pub fn has_recovered(uptime: Duration, between_crashes: Duration) -> bool {
+    uptime >= MIN_RECOVERY.max(between_crashes.saturating_mul(2)).min(CRASH_PERIOD)
+}
 
 /// The starts of one program since the machine booted and since the agent last ended in good order.
 #[derive(Default, Serialize, Deserialize)]
@@ -20,6 +27,8 @@ pub struct Starts {
     program: String,
     /// The times of all but the first.
     restarts: Vec<Timestamp>,
+    #[serde(skip)]
+    started: Option<Instant>,
 }
 
 impl Starts {
@@ -33,11 +42,18 @@ impl Starts {
             Ok(_) | Err(_) => Vec::new(),
         };
         restarts.drain(..restarts.len().saturating_sub(MAX_CRASHES));
-        let starts = Starts { boot_id, program, restarts };
+        let starts = Starts { boot_id, program, restarts, started: Some(Instant::now()) };
         if let Err(error) = save(&layout.agent_starts(), &starts, Readers::Owner) {
             warn!("{error:#}");
         }
         starts
+    }
+
+    pub fn has_recovered(&self) -> bool {
+        let (Some(started), [.., before, last]) = (self.started, &*self.restarts) else {
+            return true;
+        };
+        has_recovered(started.elapsed(), last.since(*before).to_duration())
     }
 
     pub fn keeps_crashing(&self) -> bool {

@@ -4,7 +4,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::Instant;
 
-use super::crashes::{CRASH_PERIOD, MAX_CRASHES};
+use super::{
+    crashes::{CRASH_PERIOD, MAX_CRASHES, has_recovered},
+    problems,
+};
 use crate::{
     launch::Launch,
     layout::{Layout, Readers, remove, save},
@@ -24,6 +27,8 @@ struct Start {
     /// The number of failures since the daemon last ran for [`STABLE_AFTER`].
     failures: u32,
     crashes: Vec<Instant>,
+    /// The error with which it last exited, if it gave one.
+    error: Option<String>,
 }
 
 const MAX_FAILURES: u32 = 3;
@@ -47,7 +52,29 @@ impl Daemons {
         let Some(launch) = launch else { return remove(&file) };
         let is_controller = service == Service::Controller;
         save(&file, &launch, if is_controller { Readers::Controller } else { Readers::Owner })?;
-        self.services.start(service).await.map(|found| self.record(service, found))
+        let found = self.services.start(service).await?;
+        self.record(service, found);
+        if let (Found::Failed, Some(start)) = (found, self.starts.get_mut(&service)) {
+            start.error = self.services.last_error(service).await;
+        }
+        Ok(())
+    }
+
+    pub fn last_error(&self, service: Service) -> Option<&str> {
+        self.starts.get(&service)?.error.as_deref()
+    }
+
+    pub fn has_recovered(&self, service: Service) -> bool {
+        self.starts.get(&service).is_none_or(|start| match *start.crashes {
+            [.., before, last] => has_recovered(last.elapsed(), last - before),
+            _ => true,
+        })
+    }
+
+    /// Whether the controller keeps exiting because of its data.
+    pub fn is_controller_damaged(&self) -> bool {
+        !self.has_recovered(Service::Controller)
+            && self.last_error(Service::Controller).and_then(problems::damage).is_some()
     }
 
     pub fn record(&mut self, service: Service, found: Found) {
@@ -56,6 +83,7 @@ impl Daemons {
             at: now,
             failures: 0,
             crashes: Vec::new(),
+            error: None,
         });
         match found {
             Found::Running if start.at.elapsed() >= STABLE_AFTER => start.failures = 0,
@@ -77,7 +105,14 @@ impl Daemons {
 
     pub fn keeps_exiting(&self, service: Service) -> String {
         let name = if service == Service::Machine { "machine agent" } else { service.name() };
-        format!("the {name} keeps exiting; the cause is in {}", self.services.log(service))
+        match self.last_error(service) {
+            Some(error) => {
+                format!("the {name} keeps exiting: {}", problems::damage(error).unwrap_or(error))
+            }
+            None => {
+                format!("the {name} keeps exiting; the cause is in {}", self.services.log(service))
+            }
+        }
     }
 
     /// Says which daemon does not even start. Here and below, `only` selects one daemon.

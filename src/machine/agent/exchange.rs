@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::LazyLock,
     time::Duration,
 };
 
@@ -16,7 +17,7 @@ use drigs_client::api::{
     machines::{MachineOrders, MachineReport},
 };
 use drigs_client::rpc::machines::MachineClient;
-use drigs_core::model::{Collect as _, Contender, Lineage};
+use drigs_core::model::{Collect as _, Contender, Lineage, Timestamp, contest::Reason};
 
 #[derive(Default)]
 pub struct Exchange {
@@ -27,6 +28,8 @@ pub struct Exchange {
     working: Option<(String, Instant)>,
     /// The number of consecutive failed reports by member's address.
     failures: BTreeMap<String, u32>,
+    /// The lineages that have answered in the last round, and the machine's own.
+    pub contenders: Vec<Contender>,
 }
 
 pub struct Outcome {
@@ -48,13 +51,13 @@ const MAX_FAILURES: u32 = 2;
 
 impl Exchange {
     /// Reports to all members, so that a new leader knows the machines. The other known addresses are tried if no member leads, and
-    /// regularly by a machine that runs a controller. `lineage` is what the machine knows about its own.
+    /// regularly by a machine that runs a controller. `known` is what the machine knows about its own lineage.
     pub async fn run(
         &mut self,
         client: &mut MachineClient,
         report: &MachineReport,
         (state, seeds): (&State, &[String]),
-        lineage: Lineage,
+        known: Contender,
     ) -> Outcome {
         let mut replies = ask(client.clone(), report.clone(), state.members.clone()).await;
         let count = |(at, reply): &(String, Result<_, _>)| {
@@ -82,7 +85,7 @@ impl Exchange {
             self.scan = Some(AbortOnDropHandle::new(task));
             self.next_scan = Some(Instant::now() + SCAN_INTERVAL);
         }
-        self.judge(replies, lineage)
+        self.judge(replies, report, known)
     }
 
     /// Returns the members that the machine cannot call.
@@ -91,26 +94,41 @@ impl Exchange {
         state.ids.iter().filter(|(_, at)| fails(at)).map(|(id, _)| *id).collect()
     }
 
-    fn judge(&mut self, replies: Replies, lineage: Lineage) -> Outcome {
-        let id = lineage.cluster_id.clone();
+    fn judge(&mut self, replies: Replies, report: &MachineReport, known: Contender) -> Outcome {
+        let id = known.lineage.cluster_id.clone();
         let of_own = || answers(&replies).filter(|it| it.cluster_id == id);
         if of_own().any(|it| it.contender.as_ref().map_or(it.is_leader, |it| it.is_working)) {
             self.working = Some((id.clone(), Instant::now()));
         }
         let best = of_own().max_by_key(|it| (it.is_leader, it.view.is_some()));
-        let own = Contender {
-            lineage: best.and_then(|it| it.contender.clone()).map_or(lineage, |it| it.lineage),
+        let described = of_own().filter_map(|it| Some((it.is_leader, it.contender.as_ref()?)));
+        let fullest = described.clone().max_by_key(|(leads, it)| (*leads, it.own_writes()));
+        let mut own = Contender {
+            yields_to: described.clone().find_map(|(_, it)| it.yields_to.clone()),
             is_working: self
                 .working
                 .as_ref()
                 .is_some_and(|(of, at)| *of == id && at.elapsed() < WORKING_FOR),
+            ..fullest.map_or(known, |(_, it)| it.clone())
         };
+        // Only the leader and the machine's own controller know what that controller has.
+        let knows = |(at, reply): &(String, Result<MachineOrders, _>)| {
+            reply.as_ref().is_ok_and(|it| {
+                it.cluster_id == id
+                    && (it.is_leader || report.address.as_ref() == Some(at))
+                    && describe(it).work.is_some()
+            })
+        };
+        own.work.take_if(|_| report.controller.is_some() && !replies.iter().any(knows));
+        self.contenders =
+            answers(&replies).filter(|it| it.cluster_id != id).map(describe).collect();
+        self.contenders.push(own.clone());
         let rivals = replies.iter().filter_map(|(at, reply)| Some((at, reply.as_ref().ok()?)));
         let mut rivals = rivals.filter(|(_, it)| it.is_leader && it.cluster_id != id);
-        let winner = rivals.clone().find(|(_, it)| wins(it, &own));
+        let winner = rivals.clone().find(|(_, it)| wins(it, &own, report).is_some());
         let orders = best.cloned().ok_or_else(|| match rivals.next().filter(|_| winner.is_none()) {
             Some((at, it)) => anyhow!(
-                "its cluster {id} does not answer, and cluster {} at {at} does not replace it; if the first is gone for good, run `drigs leave --force`, and join again",
+                "its cluster {id} does not answer, and cluster {0} at {at} does not replace it; if the first is gone for good, run `drigs cluster choose {0}`, which sets its data aside",
                 it.cluster_id
             ),
             None => {
@@ -124,16 +142,50 @@ impl Exchange {
     }
 }
 
-/// Whether the leader that gave this answer belongs to a lineage that wins over `own`. A controller of 0.4.0 answers only the lineages
-/// that it replaces.
-pub fn wins(rival: &MachineOrders, own: &Contender) -> bool {
-    rival.is_leader && rival.contender.as_ref().map_or(!own.is_working, |it| it.wins_over(own))
+/// Returns why the machine must leave `own` for the lineage of the leader that gave this answer.
+pub fn wins(rival: &MachineOrders, own: &Contender, report: &MachineReport) -> Option<Reason> {
+    let mut other = rival.is_leader.then(|| describe(rival))?;
+    let reason = other.wins_over(own);
+    if reason.is_some() || report.controller.is_some() || own.has_leader || own.is_working {
+        return reason;
+    }
+    // A machine without a controller has no data that needs a confirmation.
+    other.lineage.is_unconfirmed = false;
+    match (&own.work, &other.work) {
+        // A controller of 0.4.0 answers only the lineages that it replaces.
+        _ if rival.contender.is_none() => Some(Reason::Newer),
+        (Some(_), Some(_)) => other.wins_over(own),
+        (None, _) | (_, None) => other.outranks(own),
+    }
+}
+
+/// Returns what a clock that reads `now` read at one fixed instant, so that readings of different age can be compared.
+pub fn at_origin(now: Timestamp) -> Timestamp {
+    static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+    Timestamp(now.0.saturating_sub(ORIGIN.elapsed().as_millis() as u64))
+}
+
+pub async fn ask_one(
+    client: &MachineClient,
+    at: String,
+    report: &MachineReport,
+) -> Result<MachineOrders, ApiError> {
+    let mut orders = client.report(at, report).await?;
+    orders.contender.iter_mut().for_each(|it| it.now = at_origin(it.now));
+    Ok(orders)
 }
 
 async fn ask(client: MachineClient, report: MachineReport, addresses: Vec<String>) -> Replies {
     let (client, report) = (&client, &report);
-    let ask = |at: String| async move { (at.clone(), client.report(at, report).await) };
+    let ask = |at: String| async move { (at.clone(), ask_one(client, at, report).await) };
     join_all(addresses.into_iter().map(ask)).await
+}
+
+/// Older controllers leave out all or parts of their description.
+fn describe(orders: &MachineOrders) -> Contender {
+    let it = orders.contender.clone().unwrap_or_default();
+    let lineage = Lineage { cluster_id: orders.cluster_id.clone(), ..it.lineage };
+    Contender { lineage, has_leader: it.has_leader || orders.is_leader, ..it }
 }
 
 fn answers(replies: &Replies) -> impl Iterator<Item = &MachineOrders> + Clone {

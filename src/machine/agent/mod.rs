@@ -36,8 +36,11 @@ use drigs_client::api::machines::{
     KnownLineage, MachineHealth, MachineOrders, MachineReport, MachineView, Management,
 };
 use drigs_core::level::FEATURE_LEVEL;
-use drigs_core::model::{Collect as _, Contender, Problem, ProblemKind};
+use drigs_core::model::{
+    Collect as _, Contender, Problem, ProblemKind, contest::Reason, revocations::Revocations,
+};
 use drigs_worker::agent::connection::identity::PINNED;
+use drigs_worker::system::clock::wall_clock;
 
 struct Agent {
     layout: Layout,
@@ -50,6 +53,9 @@ struct Agent {
     backups: Backups,
     exchange: Exchange,
     starts: Starts,
+    revocations: Revocations,
+    /// The digest of the leader's revocations.
+    leader_revocations: Option<u64>,
     /// The findings of the last round.
     problems: Vec<Problem>,
     /// When the worker was last known to be connected.
@@ -116,6 +122,8 @@ impl Agent {
             backups: Backups::new(layout.clone()),
             exchange: Exchange::default(),
             starts: Starts::default(),
+            revocations: Revocations::default(),
+            leader_revocations: None,
             problems: Vec::new(),
             worker_seen_at: Instant::now(),
             layout,
@@ -153,6 +161,7 @@ impl Agent {
         let moved = moved.await;
         let is_moving = moved.is_err();
         results.push(moved.and_then(|state| self.store(state)));
+        results.push(lineage::keep_revocations(&self.layout, &mut self.revocations));
         let asked_at = Instant::now();
         let orders = self.exchange().await;
         let view = orders.as_ref().ok().and_then(|orders| orders.view.clone());
@@ -171,15 +180,31 @@ impl Agent {
         results.extend(upgraded.map(|state| self.store(state)));
         let crashes = self.crashes();
         results.push(self.end_probation(&crashes, view.is_some()).await);
-        if let Ok(orders) = orders {
+        if let Ok(mut orders) = orders {
+            results.push(self.remember(&mut orders));
             results.push(self.obey(orders).await);
         }
         results.extend([self.backups.poll().await, self.publish(view, fault.clone())]);
         let errors = results.into_iter().filter_map(Result::err).map(problems::of_error);
-        let of_crash =
-            |(service, cause)| problems::of_crash(&self.layout, &self.state, service, cause);
-        let found =
-            crashes.into_iter().map(of_crash).chain(errors).chain(lineage::problem(&self.layout));
+        let of_crash = |(service, cause)| {
+            problems::of_crash(
+                &self.layout,
+                &self.state,
+                service,
+                cause,
+                self.daemons.last_error(service),
+            )
+        };
+        let lasts = |(service, _): &(Service, String)| match service {
+            Service::Machine => !self.starts.has_recovered(),
+            Service::Controller | Service::Worker => !self.daemons.has_recovered(*service),
+        };
+        let found = crashes
+            .into_iter()
+            .filter(lasts)
+            .map(of_crash)
+            .chain(errors)
+            .chain(lineage::problem(&self.layout));
         let found = problems::limit(found);
         for problem in found.iter().filter(|it| !self.problems.contains(it)) {
             warn!(%problem, "the machine has a problem");
@@ -257,8 +282,12 @@ impl Agent {
 
     async fn run_controller(&mut self) -> anyhow::Result<()> {
         let (Some(endpoint), Some(own)) = (&self.settings.endpoint, &self.state.controller) else {
+            let is_damaged = self.daemons.is_controller_damaged();
             self.daemons.run(Service::Controller, None).await?;
-            return controller::retire(&self.layout);
+            return match is_damaged && self.layout.controller().exists() {
+                true => lineage::set_damaged_aside(&self.layout),
+                false => controller::retire(&self.layout),
+            };
         };
         let env = self.controller_settings().ok_or_else(|| {
             let cause = format!("{} is missing", self.layout.management().display());
@@ -312,6 +341,7 @@ impl Agent {
         }
         let Agent { settings, state, .. } = &self;
         anyhow::ensure!(!state.cluster_id.is_empty(), "the controller is starting");
+        let digest = settings.endpoint.as_ref().map(|_| self.revocations.digest());
         Ok(MachineReport {
             machine: settings.machine,
             name: settings.name.clone(),
@@ -333,6 +363,13 @@ impl Agent {
                 room: problems::room(&self.layout, &self.controller_settings().unwrap_or_default()),
                 unreachable: self.exchange.unreachable(state),
                 problems: self.problems.clone(),
+                now: Some(wall_clock()),
+                is_damaged: self.daemons.is_controller_damaged(),
+                contenders: self.exchange.contenders.clone(),
+                revocations_digest: digest,
+                revocations: digest
+                    .filter(|_| digest != self.leader_revocations)
+                    .map(|_| self.revocations.clone()),
             }),
         })
     }
@@ -340,14 +377,20 @@ impl Agent {
     /// Returns the orders of the machine's lineage, after giving way to any that wins over it.
     async fn exchange(&mut self) -> anyhow::Result<MachineOrders> {
         let report = self.report()?;
-        let (known, lineage) = ((&self.state, &*self.settings.seeds), lineage::known(&self.layout));
+        let known = Contender {
+            lineage: lineage::known(&self.layout).of(&report.cluster_id),
+            work: lineage::work(&self.layout)
+                .filter(|it| it.writes.contains_key(&report.cluster_id)),
+            now: exchange::at_origin(wall_clock()),
+            ..Contender::default()
+        };
         let Outcome { orders, winner, own, candidates } = self
             .exchange
-            .run(&mut self.cluster.machines, &report, known, lineage.of(&report.cluster_id))
+            .run(&mut self.cluster.machines, &report, (&self.state, &self.settings.seeds), known)
             .await;
         self.state.candidates.extend(candidates);
         let Some(at) = winner else { return orders };
-        self.give_way(at, &report, &own).await?;
+        self.give_way(at, &report, own).await?;
         anyhow::bail!("it is changing to the cluster that went on")
     }
 
@@ -356,22 +399,40 @@ impl Agent {
         &mut self,
         at: String,
         report: &MachineReport,
-        own: &Contender,
+        mut own: Contender,
     ) -> anyhow::Result<()> {
-        self.daemons.run(Service::Controller, None).await?;
-        let winner = self.cluster.machines.report(at, report).await?;
-        if winner.cluster_id == report.cluster_id || !exchange::wins(&winner, own) {
-            return Ok(());
+        let client = &self.cluster.machines;
+        // The round may have waited for seconds since its answer.
+        if let (Some(address), Some(_)) = (&report.address, report.controller)
+            && let Ok(latest) = client.report(address.clone(), report).await
+            && let Some(latest) = latest.contender.filter(|it| it.own_writes() > own.own_writes())
+        {
+            own.work = latest.work;
         }
-        let why =
-            match winner.contender.as_ref().is_none_or(|it| it.lineage.is_newer_than(&own.lineage))
+        self.daemons.run(Service::Controller, None).await?;
+        // This report passes a choice on to the winner, for the machines that follow later.
+        let mut report = report.clone();
+        report.health.iter_mut().for_each(|it| it.contenders = vec![own.clone()]);
+        let winner = exchange::ask_one(client, at, &report).await?;
+        let id = &winner.cluster_id;
+        let why = match exchange::wins(&winner, &own, &report).filter(|_| *id != report.cluster_id)
+        {
+            None => return Ok(()),
+            Some(Reason::Chosen) => format!("an admin chose cluster {id}"),
+            Some(_)
+                if winner
+                    .contender
+                    .as_ref()
+                    .is_none_or(|it| it.lineage.is_newer_than(&own.lineage)) =>
             {
-                true => format!("the lab was rebuilt as cluster {}", winner.cluster_id),
-                false => format!(
-                    "nobody confirmed that rebuild, and cluster {} still worked",
-                    winner.cluster_id
-                ),
-            };
+                format!("the lab was rebuilt as cluster {id}")
+            }
+            Some(_) if own.lineage.is_unconfirmed => {
+                format!("nobody confirmed that rebuild, and cluster {id} still worked")
+            }
+            Some(_) => format!("nobody used that rebuild, and cluster {id} has later work"),
+        };
+        self.exchange = Exchange::default();
         warn!(from = report.cluster_id, "changing the cluster, because {why}");
         let mut state = self.follow(&winner, BTreeMap::new())?;
         state.worker_join.clone_from(&state.members);
@@ -404,6 +465,21 @@ impl Agent {
             state.match_controllers();
         }
         Ok(state)
+    }
+
+    /// Stores what a later rebuild must know.
+    fn remember(&mut self, orders: &mut MachineOrders) -> anyhow::Result<()> {
+        if !orders.is_leader {
+            return Ok(());
+        }
+        self.leader_revocations =
+            Some(orders.revocations.as_ref().unwrap_or(&self.revocations).digest());
+        if let Some(theirs) = orders.revocations.take() {
+            self.revocations.merge(theirs.list);
+            lineage::keep_revocations(&self.layout, &mut self.revocations)?;
+        }
+        let work = orders.contender.as_ref().and_then(|it| it.work.as_ref());
+        work.map_or(Ok(()), |it| lineage::store_work(&self.layout, it))
     }
 
     async fn obey(&mut self, orders: MachineOrders) -> anyhow::Result<()> {

@@ -12,6 +12,32 @@ use drigs_core::model::{Bytes, Problem, ProblemKind};
 /// The default `--storage-reserve` is a fifth of the disk, and at most this.
 const MAX_RESERVE: Bytes = Bytes::from_gib(2);
 
+/// How a controller's advice begins when its data is damaged, outdated or gone. Earlier releases use the same words.
+const REPLACEMENT_ADVICE: [&str; 3] = [
+    ": move the data directory away",
+    ". This controller must not vote again",
+    ". If its data is elsewhere",
+];
+/// Parts of the system's and SQLite's errors, with their remedy.
+const REMEDIES: [(&[&str], &str); 5] = [
+    (
+        &["Read-only file system", "readonly database"],
+        "make that directory writable; `dmesg` shows whether the disk has failed",
+    ),
+    (
+        &["No space left", "uota exceeded", "disk is full", "not enough disk space"],
+        "free space on that disk",
+    ),
+    (&["Permission denied"], "restore the owner and the mode of that path"),
+    (&["Input/output error", "disk I/O error"], "check that disk with `df` and `dmesg`"),
+    (&["Address already in use", "Address in use"], "stop the program that uses that port"),
+];
+
+/// If the error says that the controller must be replaced, returns it without that advice, which a lab's admin cannot follow.
+pub fn damage(error: &str) -> Option<&str> {
+    REPLACEMENT_ADVICE.iter().find_map(|it| Some(error.split_once(it)?.0))
+}
+
 pub fn of_error(error: anyhow::Error) -> Problem {
     error.downcast().unwrap_or_else(|error| {
         let remedy = "remove the cause, and the machine continues by itself";
@@ -19,19 +45,43 @@ pub fn of_error(error: anyhow::Error) -> Problem {
     })
 }
 
-pub fn of_crash(layout: &Layout, state: &State, service: Service, cause: String) -> Problem {
+/// `error` is the daemon's last.
+pub fn of_crash(
+    layout: &Layout,
+    state: &State,
+    service: Service,
+    cause: String,
+    error: Option<&str>,
+) -> Problem {
+    let remedy = error.map_or_else(|| replace_program(layout, state), remedy_for);
+    let controller =
+        state.controller.as_ref().filter(|_| service != Service::Worker).map(|it| it.id);
+    Problem { controller, ..Problem::new(ProblemKind::Crash, cause, remedy) }
+}
+
+fn remedy_for(error: &str) -> String {
+    if damage(error).is_some() {
+        return String::from(
+            "beside a healthy majority, the machine sets that data aside and rebuilds its controller by itself; if there is none, see `--recover` and `--restore` in `drigs help init`, which can lose recent work",
+        );
+    }
+    let known = REMEDIES.iter().find(|(signs, _)| signs.iter().any(|it| error.contains(it)));
+    format!(
+        "{}; the machine then continues by itself",
+        known.map_or("remove that cause", |it| it.1)
+    )
+}
+
+fn replace_program(layout: &Layout, state: &State) -> String {
     let previous =
         state.previous_program.as_ref().filter(|(_, level)| *level >= state.feature_level);
     let file = previous.map_or_else(
         || String::from("a corrected version"),
         |(hash, _)| format!("the previous one, {}", layout.program(hash).display()),
     );
-    let remedy = format!(
+    format!(
         "if the program is at fault, give {file} to `drigs cluster upgrade`, or without a quorum to `sudo drigs join --program` on that machine"
-    );
-    let controller =
-        state.controller.as_ref().filter(|_| service != Service::Worker).map(|it| it.id);
-    Problem { controller, ..Problem::new(ProblemKind::Crash, cause, remedy) }
+    )
 }
 
 /// Cuts a list to what a report allows.

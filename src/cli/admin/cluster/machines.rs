@@ -1,10 +1,13 @@
-//! `drigs cluster machines` and `drigs cluster invite`.
+//! `drigs cluster machines`, `invite` and `choose`.
+
+use std::io::{self, IsTerminal as _};
 
 use clap::Args;
+use futures::future::join_all;
 use serde_json::json;
 
 use crate::{Cell, Failure, Screen, Session, Table, Watch, context::connect::usage_error};
-use drigs_client::api::machines::MachineView;
+use drigs_client::api::machines::{ClusterChoice, MachineView};
 use drigs_client::rpc::{
     join::{Audience, JoinString},
     join_line::JoinLine,
@@ -25,6 +28,15 @@ pub struct InviteArgs {
     /// Maximum number of machines that can join with the line [default: unlimited]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     uses: Option<u32>,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct ChooseArgs {
+    /// ID of the cluster that goes on, as `drigs status` lists it
+    cluster_id: String,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    yes: bool,
 }
 
 /// Returns a client that knows all current controllers, and their addresses.
@@ -74,6 +86,37 @@ pub async fn invite(args: InviteArgs, session: &mut Session<'_>) -> Result<(), F
     ));
     let result = json!({ "name": name, "line": line });
     session.screen.show(&result, |_| format!("sudo drigs join {line}\n"))
+}
+
+pub async fn choose(args: ChooseArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let ChooseArgs { cluster_id, yes } = args;
+    let (client, members) = connect(session).await?;
+    let mut choice = ClusterChoice { cluster_id, losers: Vec::new() };
+    for (id, loss) in client.on_any(|at| client.choose(at, &choice)).await?.losses {
+        session
+            .screen
+            .note(format!("Cluster {id} will give way, and its data will be set aside: {loss}."));
+        choice.losers.push(id);
+    }
+    confirm("Jobs that only it knows will stop. Continue?", yes, session)?;
+    client.on_any(|at| client.choose(at, &choice)).await?;
+    // The other controllers need it only if the first one stops, so their errors do not matter.
+    join_all(members.into_iter().map(|at| client.choose(at, &choice))).await;
+    let ClusterChoice { cluster_id, losers } = choice;
+    session.screen.note(format!(
+        "chose cluster {cluster_id}; if `drigs status` still lists a second cluster in a minute, repeat this command"
+    ));
+    session.screen.report(&json!({ "cluster_id": cluster_id, "replaces": losers }))
+}
+
+pub fn confirm(question: &str, yes: bool, session: &mut Session<'_>) -> Result<(), Failure> {
+    if !yes && !io::stdin().is_terminal() {
+        return Err(Failure::usage("nothing was changed; pass --yes to confirm"));
+    }
+    match yes || session.screen.confirm(question) {
+        true => Ok(()),
+        false => Err(Failure::failed("aborted; nothing was changed")),
+    }
 }
 
 fn table(machines: &[MachineView], screen: &Screen<'_>) -> String {

@@ -14,6 +14,7 @@ use clap::Subcommand;
 use self::{
     backup::{BackupArgs, RestoreArgs},
     certificates::InitArgs,
+    machines::confirm,
     members::{CatchUp, NewMember, percent},
     recover::RecoverArgs,
 };
@@ -113,6 +114,14 @@ pub enum Action {
     /// Recover from permanent quorum loss using one surviving controller
     #[command(after_help = RECOVER_EXAMPLES)]
     Recover(RecoverArgs),
+    /// Choose which of a lab's two clusters goes on after a rebuild; the other's data is set aside
+    Choose(machines::ChooseArgs),
+    /// Set the cluster's time back to the controllers' clocks
+    ResetTime {
+        /// Do not ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
+    },
     /// Transfer leadership to another controller
     TransferLeader {
         /// ID of the new leader [default: the most up-to-date voter]
@@ -125,6 +134,7 @@ pub async fn run(action: Action, session: &mut Session<'_>) -> Result<(), Failur
     let (action, done) = match action {
         Action::Machines(watch) => return machines::list(watch, session).await,
         Action::Invite(args) => return machines::invite(args, session).await,
+        Action::Choose(args) => return machines::choose(args, session).await,
         Action::Upgrade(args) => return upgrade::run(args, session).await,
         Action::Init(args) => return certificates::init(&args, session),
         Action::Status(watch) => return status(watch, session).await,
@@ -139,6 +149,16 @@ pub async fn run(action: Action, session: &mut Session<'_>) -> Result<(), Failur
         Action::InspectBackup { file } => return backup::inspect(&file, session),
         Action::Restore(args) => return backup::restore(args, session).await,
         Action::Recover(args) => return recover::run(args, session).await,
+        Action::ResetTime { yes } => {
+            confirm(
+                "Expired logins may work again. Are the controllers' clocks right?",
+                yes,
+                session,
+            )?;
+            session.api.reset_time().await?;
+            session.screen.note("The cluster's time agrees with the controllers' clocks.");
+            return Ok(());
+        }
         Action::Move { id, address } => {
             let done = format!("changed the address of controller {id} to {address}");
             (MemberAction::Move { id, address }, done)

@@ -5,12 +5,15 @@ use uuid::Uuid;
 use super::checks::{Checked, valid_name};
 use super::wire::{Malformed, Wire, invalid};
 use crate::api::machines::{
-    FreshIds, KeyFiles, MachineHealth, MachineJoin, MachineJoined, MachineOrders, MachineReport,
-    MachineRole, MachineView, MachineWorker, ProgramChunk, UpgradeOrder, UpgradeResult,
+    ChoiceEffects, ClusterChoice, FreshIds, KeyFiles, MachineHealth, MachineJoin, MachineJoined,
+    MachineOrders, MachineReport, MachineRole, MachineView, MachineWorker, ProgramChunk,
+    UpgradeOrder, UpgradeResult,
 };
 use crate::rpc::proto;
 use drigs_core::model::{
-    Contender, LabChange, LabProgram, Lineage, MachineRecord, Problem, TokenHash,
+    Contender, LabChange, LabProgram, Lineage, MachineRecord, Problem, Removal, TokenHash,
+    contest::Work,
+    revocations::{Revocation, Revocations},
 };
 
 wrapper!(Uuid => MachineId.machine);
@@ -26,10 +29,11 @@ message!(MachineReport <=> MachineReport {
 });
 message!(MachineHealth <=> MachineHealth {
     feature_level, controller_program where is_hash, on_probation, room: room_bytes, unreachable, problems where short_problems,
+    now: now_ms, is_damaged, contenders, revocations_digest, revocations,
 });
 message!(MachineOrders <=> MachineOrders {
     cluster_id, is_leader, members, candidates, start_controller, retire_controller, take_backups, upgrade, view,
-    contender, names, feature_level, fresh_ids,
+    contender, names, feature_level, fresh_ids, revocations,
 });
 message!((String, String) <=> MachineAddress { address, name });
 message!(FreshIds <=> FreshIds { job, attempt });
@@ -46,10 +50,18 @@ message!(MachineRecord <=> MachineRecord {
     name, address, version, architecture, program, upgraded_to: upgraded_to_ms, backup_at: backup_at_ms,
 });
 message!(Lineage <=> Lineage { cluster_id, rebuilt_at: rebuilt_at_ms, rebuilds, is_unconfirmed });
-message!(Contender <=> Contender { lineage, is_working });
+message!(Contender <=> Contender { lineage, is_working, has_leader, is_lone_copy, work, now: now_ms, replaces, yields_to });
+message!((u64, String) <=> WriteCount { count, cluster_id });
+message!(Work <=> LineageWork { writes, earlier, written_at: written_at_ms, is_dated, rebuilt_at: rebuilt_at_ms });
+message!(Removal <=> revocation::Removal { at: at_ms, last_worker });
+message!(Revocation <=> Revocation { at: at_ms, token, user, removal });
+message!(Revocations <=> Revocations { list });
+message!(ClusterChoice <=> ClusterChoice { cluster_id where valid_name, losers });
+message!(ChoiceEffects <=> ChoiceEffects { losses });
 wrapper!(LabChange => LabChange.kind);
 oneof!(LabChange <=> lab_change::Kind {
     PutMachine { machine, record }, SetProgram(program), SetLineage(lineage), SetProblems { problems },
+    Supersede { earlier, replaces }, DistrustTimes(), Revoke(revocations),
 });
 
 /// A program's hash becomes a file name.

@@ -2,13 +2,17 @@
 //! loop.
 
 use std::{
+    collections::BTreeMap,
     io,
+    net::IpAddr,
     pin::Pin,
     sync::{Arc, OnceLock},
     task::{Context, Poll, ready},
+    time::{Duration, Instant},
 };
 
-use rustls::ServerConfig;
+use parking_lot::Mutex;
+use rustls::{AlertDescription, ServerConfig};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
@@ -39,7 +43,7 @@ pub struct MaybeTlsStream {
 enum State {
     /// The server is waiting for the client's first byte, which shows whether the client uses TLS.
     Detecting(TcpStream, Arc<ServerConfig>),
-    Handshaking(Box<Accept<TcpStream>>),
+    Handshaking(Box<Accept<TcpStream>>, Option<IpAddr>),
     Open(Box<dyn Duplex>),
     Closed,
 }
@@ -49,6 +53,28 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 /// The first byte of a TLS connection: the handshake record type (RFC 8446, 5.1).
 const HANDSHAKE: u8 = 22;
+
+/// When each client last rejected this process's certificate for its dates.
+static REJECTIONS: Mutex<BTreeMap<IpAddr, Instant>> = Mutex::new(BTreeMap::new());
+const REJECTIONS_KEPT: Duration = Duration::from_secs(15);
+const MAX_REJECTIONS: usize = 1000;
+
+/// Whether a client at this address has just found the certificate expired or not valid yet. Nothing authenticates that.
+#[doc(hidden)]
+pub fn has_rejected_dates(client: IpAddr) -> bool {
+    REJECTIONS.lock().get(&client).is_some_and(|at| at.elapsed() < REJECTIONS_KEPT)
+}
+
+fn record_rejection(client: Option<IpAddr>, error: &io::Error) {
+    let expired = rustls::Error::AlertReceived(AlertDescription::CertificateExpired);
+    if error.get_ref().and_then(|it| it.downcast_ref()) == Some(&expired) {
+        let mut all = REJECTIONS.lock();
+        all.retain(|_, at| at.elapsed() < REJECTIONS_KEPT);
+        if all.len() < MAX_REJECTIONS {
+            all.extend(client.map(|it| (it, Instant::now())));
+        }
+    }
+}
 
 impl MaybeTlsStream {
     /// Wraps an accepted connection, offering TLS if `config` is set. Plaintext clients are still accepted, so that they can get
@@ -89,7 +115,8 @@ impl MaybeTlsStream {
                     }
                     ready!(peeked)?;
                     if first == [HANDSHAKE] {
-                        State::Handshaking(Box::new(TlsAcceptor::from(config).accept(stream)))
+                        let peer = stream.peer_addr().ok().map(|it| it.ip().to_canonical());
+                        State::Handshaking(Box::new(TlsAcceptor::from(config).accept(stream)), peer)
                     } else if self.strict {
                         return Poll::Ready(Err(io::ErrorKind::InvalidData.into()));
                     } else {
@@ -97,9 +124,9 @@ impl MaybeTlsStream {
                         State::Open(Box::new(stream))
                     }
                 }
-                State::Handshaking(mut accept) => match Pin::new(&mut accept).poll(cx) {
+                State::Handshaking(mut accept, peer) => match Pin::new(&mut accept).poll(cx) {
                     Poll::Ready(result) => {
-                        let stream = result?;
+                        let stream = result.inspect_err(|error| record_rejection(peer, error))?;
                         let chain = stream.get_ref().1.peer_certificates();
                         let _ = self.trust.set(match tls::is_controller_chain(chain) {
                             true => Trust::Controller,
@@ -108,7 +135,7 @@ impl MaybeTlsStream {
                         State::Open(Box::new(stream))
                     }
                     Poll::Pending => {
-                        self.state = State::Handshaking(accept);
+                        self.state = State::Handshaking(accept, peer);
                         return Poll::Pending;
                     }
                 },
@@ -125,7 +152,7 @@ impl MaybeTlsStream {
     fn open(&mut self) -> Option<Pin<&mut dyn Duplex>> {
         match &mut self.state {
             State::Open(stream) => Some(Pin::new(&mut **stream)),
-            State::Detecting(..) | State::Handshaking(_) | State::Closed => None,
+            State::Detecting(..) | State::Handshaking(..) | State::Closed => None,
         }
     }
 }

@@ -66,6 +66,7 @@ impl Lab {
         };
         let facts = Facts {
             machines: self.machines.iter().collect(),
+            is_time_ahead: false,
             members: &Vec::from_iter((1..=3).map(member)),
             down: &self.down,
             dead_in: self.down.iter().map(|id| (*id, Duration::from_secs(120))).collect(),
@@ -144,4 +145,22 @@ fn only_a_recent_backup_on_a_machine_that_is_online_counts() {
         "the newest backup is 3h old"
     );
     check(|it| it.machines.iter_mut().for_each(|it| it.report.backup_at = None), "backup ");
+}
+
+#[test]
+fn a_wrong_clock_is_named_in_place_of_its_symptoms() {
+    check(|it| it.machines[1].clock_offset = 30_000, "");
+    check(|it| it.machines[1].rejects_dates = true, "");
+    check(|it| (it.machines[1].clock_offset, it.down) = (90_000, [2].into()), "clock b!");
+    let rejecting = |it: &mut Lab| {
+        it.power_off(2);
+        it.machines[2].rejects_dates = true;
+    };
+    check(rejecting, "clock c!");
+    let slow_keeper = |it: &mut Lab| {
+        it.machines.iter_mut().for_each(|it| it.report.backup_at = None);
+        it.machines[3].clock_offset = -36_000_000;
+        it.machines[3].report.backup_at = Some(Timestamp(NOW.0 - 36_000_000));
+    };
+    assert_eq!(check(slow_keeper, "clock d")[0].cause, "its clock is 10h behind cluster time");
 }

@@ -1,11 +1,18 @@
 //! What the state records about a *lab*: the machines that share the keys of one `drigs init`.
 
+pub mod contest;
+pub mod revocations;
+
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::model::{Problem, Timestamp};
+use self::{
+    contest::{Counts, Work},
+    revocations::Revocations,
+};
+use crate::model::{Problem, Timestamp, UserName, is_default};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lab {
@@ -13,6 +20,19 @@ pub struct Lab {
     pub lineage: Option<Lineage>,
     /// The [keys](Problem::key) of the current problems that the admins were alerted to.
     pub alerted: BTreeSet<String>,
+    /// The number of users' writes since the last rebuild. `work` has those of the ancestors.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub writes: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub work: Work,
+    /// See [`Contender::replaces`](contest::Contender::replaces).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub replaces: Counts,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub revocations: Revocations,
+    /// The users that another lineage has removed, and whose data is still here.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub returned_users: BTreeSet<UserName>,
 }
 
 /// The program of the last upgrade that all voters committed. Each machine gets it once.
@@ -51,14 +71,6 @@ pub struct Lineage {
     pub is_unconfirmed: bool,
 }
 
-/// A lineage as it is now.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Contender {
-    pub lineage: Lineage,
-    /// Whether it has had a leader for longer than a restarted majority needs to find a newer lineage.
-    pub is_working: bool,
-}
-
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LabChange {
     /// Stores a machine's record, or deletes it.
@@ -72,58 +84,31 @@ pub enum LabChange {
     SetProblems {
         problems: Vec<Problem>,
     },
+    /// Adds to [`Work::earlier`] and to [`Lab::replaces`].
+    Supersede {
+        earlier: Counts,
+        replaces: Counts,
+    },
+    /// Records that the times in [`Work`] may come from a wrong clock.
+    DistrustTimes,
+    /// Repeats the revocations of other lineages.
+    Revoke(Revocations),
+}
+
+impl Lab {
+    /// Returns the work of this cluster and its ancestors.
+    pub fn work(&self, cluster_id: &str) -> Work {
+        let mut work = self.work.clone();
+        // The first counted lineage may have writes from before the counting began.
+        let uncounted = u64::from(work.writes.is_empty());
+        work.writes.insert(cluster_id.to_owned(), self.writes + uncounted);
+        work
+    }
 }
 
 impl Lineage {
     pub fn is_newer_than(&self, other: &Lineage) -> bool {
         (self.rebuilt_at, self.rebuilds, &self.cluster_id)
             > (other.rebuilt_at, other.rebuilds, &other.cluster_id)
-    }
-}
-
-impl Contender {
-    /// Whether this lineage goes on when it meets another: a working one wins over a newer one that nobody confirmed, and otherwise the
-    /// newer wins.
-    pub fn wins_over(&self, other: &Contender) -> bool {
-        match self.lineage.is_newer_than(&other.lineage) {
-            true => !(self.lineage.is_unconfirmed && other.is_working),
-            false => other.lineage.is_unconfirmed && self.is_working,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn all(cluster_id: &str) -> impl Iterator<Item = Contender> {
-        (0..16_u64).map(move |bits| Contender {
-            lineage: Lineage {
-                cluster_id: cluster_id.to_owned(),
-                rebuilt_at: Timestamp(bits & 1),
-                rebuilds: bits >> 1 & 1,
-                is_unconfirmed: bits & 4 != 0,
-            },
-            is_working: bits & 8 != 0,
-        })
-    }
-
-    #[test]
-    fn exactly_one_of_two_lineages_goes_on() {
-        for (a, b) in all("a").flat_map(|a| all("b").map(move |b| (a.clone(), b))) {
-            assert_ne!(a.wins_over(&b), b.wins_over(&a), "{a:?} and {b:?}");
-        }
-    }
-
-    #[test]
-    fn only_a_working_lineage_resists_a_newer_one_and_only_if_that_is_unconfirmed() {
-        for (is_working, is_unconfirmed, resists) in
-            [(true, true, true), (true, false, false), (false, true, false), (false, false, false)]
-        {
-            let old = Contender { lineage: Lineage::default(), is_working };
-            let lineage =
-                Lineage { rebuilt_at: Timestamp(1), is_unconfirmed, ..Lineage::default() };
-            assert_eq!(old.wins_over(&Contender { lineage, is_working: true }), resists);
-        }
     }
 }

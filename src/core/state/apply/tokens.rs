@@ -23,7 +23,7 @@ impl State {
                 if !self.tokens.contains(&name) {
                     return Err(Rejection::UnknownToken(name));
                 }
-                self.tokens.delete(&name);
+                self.revoke_token(&name);
                 Ok(vec![Event::TokensChanged])
             }
             TokenChange::Enrol { by, worker, hash } => self.enrol(by, worker, hash),
@@ -44,6 +44,9 @@ impl State {
         }
         if self.tokens.len() >= MAX_TOKENS {
             return Err(Rejection::TooManyTokens(MAX_TOKENS));
+        }
+        if let Grant::Person { user, .. } = &token.grant {
+            self.counters.lab.returned_users.remove(user);
         }
         self.tokens.insert(name, token);
         Ok(vec![Event::TokensChanged])

@@ -41,10 +41,8 @@ impl State {
             return Err(Conflict::UserHasJobs(user).into());
         }
         let own = self.all_datasets().filter(|it| it.id.owner == user).map(|it| it.created_at);
-        let at = match self.counters.feature_level >= CLOCK_RESET_LEVEL {
-            true => own.fold(self.now_after_removal(&user), Ord::max),
-            false => self.now(),
-        };
+        let latest = own.fold(self.now_after_removal(&user), Ord::max);
+        let at = if self.counters.feature_level >= CLOCK_RESET_LEVEL { latest } else { self.now() };
         let State {
             jobs,
             blobs,
@@ -135,6 +133,7 @@ fn remove_from_counters(counters: &mut Counters, user: UserName, at: Timestamp) 
         keys_archived_before: _,
         deleted_jobs: _,
         lab: _,
+        time_shifts: _,
     } = counters;
     let Settings {
         user_storage_quotas,

@@ -1,0 +1,138 @@
+"""No rebuild, damaged file or wrong clock costs a lab work that nobody has given up."""
+
+import shutil
+import subprocess
+
+from drigs_testing import wait_for
+from drigs_testing.machines import DIR, MachinesTest
+
+SHIFTED_CLOCK = """
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+int clock_gettime(clockid_t id, struct timespec *at) {
+    int result = syscall(SYS_clock_gettime, id, at);
+    if (id == CLOCK_REALTIME && !access("/var/tmp/wrong", F_OK)) at->tv_sec += %d * 86400L;
+    return result;
+}
+"""
+
+
+def cluster_id(machine):
+    return machine.query("-H", f"{machine.host}:7070", "cluster", "status").get("cluster_id")
+
+
+def recover_alone(machine, *args):
+    machine.cut_power()
+    machine.boot()
+    machine.unplug()
+    machine.start("init", "--recover", *args)
+
+
+def damage(machine):
+    machine.cut_power()
+    for path in machine.dir.glob("controller/state-*.db*"):
+        path.write_bytes(b"x" * 8192)
+    machine.power_on()
+
+
+class Lineages(MachinesTest):
+    def test_two_used_clusters_wait_for_a_choice_and_a_removal_stays(self):
+        a, b, c = self.lab("abc")
+        a.wait_for_roles(a="voter", b="voter", c="voter")
+        bob = a.add_user("bob")
+        recover_alone(c, "--yes")
+        job = c.store_data()
+        a.drigs("user", "delete", "bob", "--yes")
+        old, new = cluster_id(a), cluster_id(c)
+        self.assertIn("not one of two clusters", a.error("cluster", "choose", new, "--yes"))
+        c.plug_in()
+        for machine, other in [(a, new), (c, old)]:
+
+            def status(machine=machine):
+                return machine.drigs("-H", f"{machine.host}:7070", "status", check=False).stdout
+
+            wait_for(status, lambda status=status, other=other: f"{other}, has" in status() and "forget" not in status(), interval=1)
+        choose = ["-H", f"{a.host}:7070", "cluster", "choose", new]
+        self.assertRegex(a.error(*choose, input=""), f"(?s){old} will give way.*writes that the other lacks.*pass --yes")
+        self.assertEqual([cluster_id(it) for it in (a, b, c)], [old, old, new])
+        a.drigs(*choose, "--yes")
+        wait_for("one cluster", lambda: cluster_id(a) == cluster_id(b) == new, interval=1)
+        c.wait_for_roles(a="voter", b="voter", c="voter")
+        c.check_data(job)
+        self.assertIn("token", bob.error("whoami"))
+        self.assertIn("because an admin chose", c.wait_for_problem("lineage", "a")["cause"])
+
+    def test_a_booting_voter_keeps_its_work_unless_the_loss_was_confirmed(self):
+        a, b = self.lab("ab")
+        for flags, voter, copy in [([], a, b), (["--yes"], b, a)]:
+            a.wait_for_roles(a="voter", b="copy")
+            b.cut_power()
+            job = a.store_data()
+            a.cut_power()
+            recover_alone(b, *flags)
+            b.plug_in()
+            a.power_on()
+            voter.wait_for_roles(**{voter.name: "voter", copy.name: "copy"})
+            self.assertEqual(bool(voter.query("inspect", job)), voter is a)
+
+    def test_an_unused_recovery_gives_way_and_a_restore_repeats_a_removal(self):
+        a, b = self.lab("ab", "--backup-every=10s")
+        a.wait_for_roles(a="voter", b="copy")
+        recover_alone(b, "--yes")
+        b.cut_power()
+        bob = a.add_user("bob")
+        bob.drigs("secret", "set", "PRIVATE", input="text")
+        before = set(a.dir.glob("backups/2*"))
+        b.power_on()
+        a.wait_for_roles(a="voter", b="copy")
+        wait_for("two backups", lambda: len(set(a.dir.glob("backups/2*")) - before) > 1)
+        shutil.copytree(max(a.dir.glob("backups/2*")), a.disk / "tmp/backup")
+        b.cut_power()
+        a.drigs("user", "delete", "bob", "--yes")
+        wait_for("the record", lambda: "last_worker" in (a.dir / "controller/revocations.json").read_text())
+        a.cut_power()
+        a.boot()
+        a.start("init", "--restore=/var/tmp/backup", "--yes")
+        self.assertIn("token", bob.error("whoami"))
+        successor = a.add_user("bob")
+        b.power_on()
+        a.wait_for_roles(a="voter", b="copy")
+        self.assertNotIn("PRIVATE", successor.drigs("secret", "list").stdout)
+
+    def test_only_a_damaged_controller_beside_a_majority_is_rebuilt(self):
+        a, b, c = self.lab("abc")
+        a.wait_for_roles(a="voter", b="voter", c="voter")
+        job = a.store_data()
+        c.cut_power()
+        c.boot()
+        c.shell(f"mount --bind {DIR}/controller {DIR}/controller; mount -o remount,bind,ro {DIR}/controller")
+        c.start("join", until="starting")
+        a.wait_for_status("keeps exiting: .*Read-only.*\n.*make that directory writable")
+        self.assertNotRegex(a.drigs("status").stdout, "firewall|upgrade")
+        b.cut_power()
+        damage(c)
+        wait_for("repeated starts", lambda: c.log.read_text().count("move the data directory away") > 5)
+        self.assertFalse((c.dir / "set-aside").exists())
+        b.power_on()
+        a.wait_for_roles(a="voter", b="voter", c="voter")
+        self.assertEqual(len(list(c.dir.glob("set-aside/*/controller/log.db"))), 1)
+        wait_for("no problems", lambda: a.query("status").get("problems") == [], interval=1)
+        a.check_data(job)
+
+    def test_a_wrong_clock_is_named_until_it_is_right(self):
+        """In https://github.com/k3s-io/k3s/issues/6152, a certificate from the future was never replaced."""
+        a, b = self.lab("ab")
+        for days, cause in [(-9000, "not valid yet"), (3, "3d ahead of cluster time"), (400, "has expired")]:
+            a.wait_for_roles(a="voter", b="copy")
+            b.cut_power()
+            command = ["cc", "-shared", "-fPIC", "-xc", "-", "-o", b.disk / "tmp/clock.so"]
+            subprocess.run(command, input=SHIFTED_CLOCK % days, text=True, check=True)
+            (b.disk / "tmp/wrong").touch()
+            b.boot()
+            b.prefix += ["env", "LD_PRELOAD=/var/tmp/clock.so"]
+            b.start("join", until="starting")
+            a.wait_for_status(f"b: .*{cause}")
+            self.assertEqual([it["kind"] for it in a.json("status")["problems"]], ["clock"])
+            (b.disk / "tmp/wrong").unlink()
+            wait_for("no problems", lambda: a.query("status").get("problems") == [], interval=1)
