@@ -53,6 +53,9 @@ struct Options {
     /// Compare submissions over HTTP and gRPC
     #[arg(long, conflicts_with_all = ["submissions_only", "tasks_only"])]
     rest: bool,
+    /// Count a controller's instructions for each queued submission; needs valgrind
+    #[arg(long, conflicts_with_all = ["submissions_only", "tasks_only", "rest"])]
+    instructions: bool,
 }
 
 const FEW: usize = 1;
@@ -67,13 +70,18 @@ const TASKS_DEADLINE: Duration = Duration::from_secs(300);
 
 fn main() -> ExitCode {
     let options = Options::parse();
-    let compares = !options.rest && !options.tasks_only;
+    let compares = !options.rest && !options.tasks_only && !options.instructions;
     let peers = if compares { options.harness.peers() } else { Ok(Peers::default()) };
     common::run(async { measure(options, peers?).await })
 }
 
 async fn measure(options: Options, peers: Peers) -> anyhow::Result<()> {
     table::print_machine(options.harness.dir())?;
+    if options.instructions {
+        let count = common::instructions::per_submission(options.harness.dir(), padded).await?;
+        println!("instructions for each queued submission: {count}");
+        return Ok(());
+    }
     if options.rest {
         return compare_protocols(&options).await;
     }

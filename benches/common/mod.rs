@@ -5,6 +5,7 @@
 pub mod etcd;
 pub mod fill;
 pub mod http;
+pub mod instructions;
 pub mod lab;
 pub mod latency;
 pub mod load;

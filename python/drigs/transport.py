@@ -7,6 +7,7 @@ import http.client
 import json
 import ssl
 import time
+import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlencode, urlsplit
@@ -31,6 +32,8 @@ PAUSE = 0.2
 EVENTS = {"Accept": "text/event-stream"}
 #: Seconds. Where there is nothing to tell, the server sends a sign of life more often.
 QUIET = 60.0
+#: The header that makes a write take effect once, and never after a later one.
+WRITE_KEY = "Drigs-Write-Key"
 
 
 class NotSent(Unreachable):
@@ -51,6 +54,7 @@ class Transport:
         self.saved: SavedUrls | None = None
         self.token = token
         self.patience = patience
+        self._client_id = uuid.uuid4()
         is_encrypted = any(url.startswith("https") for url in self.urls)
         self._trust = ssl.create_default_context(cafile=ca or None) if is_encrypted else None
 
@@ -86,6 +90,8 @@ class Transport:
         if body is not None:
             headers["Content-Type"] = "application/json"
             content = json.dumps(body).encode()
+        if method != "GET":
+            headers[WRITE_KEY] = f"{uuid.uuid4()} {self._client_id} {time.monotonic_ns()}"
         started = time.monotonic()
         deadline = started + (self.patience if patience is None else patience)
         urls = self.urls
@@ -95,7 +101,7 @@ class Transport:
             unresolved = []
             for url in urls:
                 try:
-                    answer = self._ask(take, url, method, target, content, headers, silence)
+                    answer = self._ask_in_order(take, url, method, target, content, headers, silence)
                 except LookupPending as error:
                     unresolved.append(url)
                     failure = failure or NotSent(f"cannot connect to {url}: {error}")
@@ -118,6 +124,25 @@ class Transport:
             else:
                 raise failure or NotSent("no controller URL is set; pass `url` or set DRIGS_URL")
             time.sleep(pause)
+
+    def _ask_in_order(
+        self,
+        take: Callable[[http.client.HTTPResponse], T],
+        url: str,
+        method: str,
+        target: str,
+        content: bytes | Iterable[bytes] | None,
+        headers: dict[str, str],
+        silence: float,
+    ) -> T:
+        """Sends a request. If a concurrent write has overtaken it, sends it again as a new client."""
+        try:
+            return self._ask(take, url, method, target, content, headers, silence)
+        except Unavailable as error:
+            if error.reason != "SUPERSEDED":
+                raise
+        headers[WRITE_KEY] = f"{headers[WRITE_KEY].split()[0]} {uuid.uuid4()} 0"
+        return self._ask(take, url, method, target, content, headers, silence)
 
     def _ask(
         self,

@@ -47,6 +47,16 @@ class Failures(unittest.TestCase):
             keys = {request.headers["Idempotency-Key"] for request in fake.requests}
             self.assertEqual((len(fake.requests), len(keys)), (3, 1))
 
+    def test_a_write_keeps_its_key_until_another_has_overtaken_it(self) -> None:
+        with Fake(None, (503, {"detail": "late", "reason": "SUPERSEDED"}), SUBMITTED, SUBMITTED) as fake:
+            client = drigs.Client(fake.url)
+            client.submit(["true"])
+            client.submit(["true"])
+            first, retry, again, later = (request.headers["Drigs-Write-Key"].split() for request in fake.requests)
+        self.assertEqual((retry, again[0], later[1]), (first, first[0], first[1]))
+        self.assertNotEqual(again[1], first[1])
+        self.assertGreater(int(later[2]), int(first[2]))
+
     def test_what_may_have_been_done_is_not_done_again(self) -> None:
         with Fake(None) as fake, self.assertRaises(drigs.Unreachable):
             drigs.Client(fake.url).requeue("7")

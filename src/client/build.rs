@@ -18,6 +18,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("calls.bin"), compiler.encode_file_descriptor_set())?;
     // Ordered maps, so that equal messages have equal bytes.
-    tonic_prost_build::configure().btree_map(".").bytes(".").compile_fds(descriptors)?;
+    let mut builder = tonic_prost_build::configure().btree_map(".").bytes(".");
+    // A job spec is large, and a message is copied several times while it is decoded.
+    for prefix in ["", "remote_", "batch_", "exact_", "project_", "serving_", "environment_"] {
+        builder = builder.boxed(format!(".drigs.v1.SubmitRequest.{prefix}spec"));
+    }
+    builder.boxed(".drigs.v1.Command.SubmitJob.spec").compile_fds(descriptors)?;
     Ok(())
 }

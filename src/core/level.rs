@@ -146,3 +146,5 @@ pub const WRITE_KEYS: u32 = 23;
 pub const CLOCK_RESET_LEVEL: u32 = 23;
 /// First feature level with the records that protect a lab's work and removals from a rebuild.
 pub const REBUILDS_LEVEL: u32 = 23;
+/// First feature level at which the expiry of files that only a worker has is an event.
+pub const EXPIRY_EVENTS: u32 = 23;

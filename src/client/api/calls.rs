@@ -198,6 +198,12 @@ declare_calls! {
         CallInfo { read_barrier: true, ..CallInfo::write("reset the secrets key", "") }
     }
 
+    /// Sets cluster time back to the voters' clocks, if it is ahead of them.
+    #[doc(hidden)]
+    Unary ResetTime for Admin: fn reset_time() -> () {
+        CallInfo { read_barrier: true, ..CallInfo::write("set the time back", "") }
+    }
+
     /// Lists the versions of the owner's datasets, and of those that other users have shared.
     Unary ListDatasets for User: fn datasets(owner: SecretOwner, consistency: Consistency) -> Vec<Dataset> {
         CallInfo::read("list datasets", consistency)

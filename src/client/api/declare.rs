@@ -78,6 +78,12 @@ pub struct CallInfo {
 }
 
 impl CallInfo {
+    /// Whether the call changes the cluster, and so carries a [key](super::write_key).
+    #[doc(hidden)]
+    pub fn is_write(&self) -> bool {
+        self.audit_target.is_some() && self.routing == Routing::Leader
+    }
+
     /// Returns the rules for a read-only call. It is not audited, and goes to the leader unless the caller accepts stale data.
     pub(super) fn read(action: &'static str, consistency: &Consistency) -> CallInfo {
         let read_barrier = *consistency == Consistency::Linearizable;

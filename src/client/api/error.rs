@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use drigs_core::state::Rejection;
+use drigs_core::state::{Conflict, Rejection};
 
 /// The error of an API call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -35,10 +35,13 @@ pub enum ErrorReason {
     UploadIncomplete,
     /// The worker that has a task's output is not connected, or does not answer.
     WorkerUnreachable,
+    /// The write arrived after a later one of its client, and was not applied.
+    #[doc(hidden)]
+    Superseded,
 }
 
 impl ErrorReason {
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 9] = [
         Self::Infeasible,
         Self::KeyReused,
         Self::OverQuota,
@@ -47,6 +50,7 @@ impl ErrorReason {
         Self::UpgradeNeeded,
         Self::UploadIncomplete,
         Self::WorkerUnreachable,
+        Self::Superseded,
     ];
 
     /// Returns the code as gRPC and HTTP send it.
@@ -60,6 +64,7 @@ impl ErrorReason {
             Self::UpgradeNeeded => "UPGRADE_NEEDED",
             Self::UploadIncomplete => "UPLOAD_INCOMPLETE",
             Self::WorkerUnreachable => "WORKER_UNREACHABLE",
+            Self::Superseded => "SUPERSEDED",
         }
     }
 }
@@ -90,6 +95,7 @@ pub enum ErrorKind {
 impl From<Rejection> for ApiError {
     fn from(rejection: Rejection) -> Self {
         let kind = match &rejection {
+            Rejection::Conflict(Conflict::Superseded) => ErrorKind::Unavailable,
             Rejection::UnknownJob(_)
             | Rejection::UnknownTask(..)
             | Rejection::UnknownWorker(_)
@@ -148,6 +154,7 @@ impl From<Rejection> for ApiError {
             Rejection::StaleGcEpoch | Rejection::StaleSecretKey => ErrorKind::Unavailable,
         };
         let reason = match &rejection {
+            Rejection::Conflict(Conflict::Superseded) => Some(ErrorReason::Superseded),
             Rejection::KeyReused { .. } => Some(ErrorReason::KeyReused),
             Rejection::OverQuota { .. } => Some(ErrorReason::OverQuota),
             Rejection::NoRoomForFiles { .. } | Rejection::TooManyBlobs(_) => {
@@ -167,6 +174,11 @@ impl ApiError {
     #[doc(hidden)]
     pub fn with_reason(self, reason: ErrorReason) -> Self {
         ApiError { reason: Some(reason), ..self }
+    }
+
+    #[doc(hidden)]
+    pub fn is_superseded(&self) -> bool {
+        self.reason == Some(ErrorReason::Superseded)
     }
 
     pub fn at(self, at: Position) -> Self {

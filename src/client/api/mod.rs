@@ -32,6 +32,7 @@ pub mod services;
 pub mod stamps;
 pub mod step;
 pub mod stream;
+pub mod write_key;
 
 pub use self::calls::*;
 pub use self::declare::{Answer, CallInfo, CallKind, Consistency, Routing};

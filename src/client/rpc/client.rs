@@ -16,6 +16,7 @@ use crate::api::{
     MemberAction, Reply, WaitAnswer,
     blob::Blobs,
     stream::{Duplex, StreamRequest},
+    write_key::Sequence,
 };
 use crate::rpc::{blob, connector::Connector, dialer::Dialer, stream, transport};
 use drigs_core::model::JobId;
@@ -82,8 +83,17 @@ impl Client {
         let dialer = Dialer::new(connector.clone(), controllers.clone(), token.as_deref())?;
         let route = Route::new(controllers, connector)?;
         let listener = parking_lot::Mutex::new(None);
-        let sender = Arc::new(Sender { route, bearer, deadline, forwarding, listener });
+        let writes = parking_lot::Mutex::new(Sequence::new());
+        let sender = Arc::new(Sender { route, writes, bearer, deadline, forwarding, listener });
         Ok(Client { sender, dialer: dialer.with_timeout(deadline) })
+    }
+
+    /// Orders this client's writes with those of the account's other processes, so that consecutive commands count as one client.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_account(self) -> Client {
+        *self.sender.writes.lock() = Sequence::of_account();
+        self
     }
 
     /// Returns a dialer, which opens separate connections for bulk data. It uses this client's token and known controller

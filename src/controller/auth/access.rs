@@ -117,7 +117,9 @@ impl Access {
             for outcome in outcomes.iter().filter(|it| !is_dry_run(it)) {
                 self.record(info.action, String::new(), &outcome.clone().map(Reply::Submit));
             }
-        } else if let Some(target) = info.audit_target {
+        } else if let Some(target) = info.audit_target
+            && !result.as_ref().is_err_and(ApiError::is_superseded)
+        {
             self.record(info.action, target, &result);
         }
         let mut reply = result?;

@@ -9,6 +9,7 @@ mod jobs;
 mod records;
 mod tasks;
 mod updates;
+mod writes;
 
 use std::{
     collections::BTreeSet,
@@ -28,7 +29,7 @@ use crate::{
     },
     gateway::registry::Registry,
     history::{events::EventFeed, history_file::HistoryFile, usage, utilization},
-    leadership::leader::SharedPlanner,
+    leadership::{leader::SharedPlanner, time},
     logs::output::OutputReader,
     machines::Autopilot,
     monitoring::{problems, resource_problems},
@@ -60,7 +61,8 @@ pub struct LocalApi {
 
 impl SharedHandler for LocalApi {
     fn handle_shared(self: Arc<Self>, call: Call) -> Answer<Reply> {
-        Box::pin(self.serve(call))
+        let (method, reply) = (call.method(), Box::pin(self.clone().serve(call)));
+        Box::pin(async move { writes::guard(&self.replica, method, reply).await })
     }
 
     fn controller_addresses(&self) -> Vec<String> {
@@ -185,6 +187,7 @@ impl LocalApi {
             Call::ResetSecretKey {} => {
                 Reply::ResetSecretKey(Box::pin(self.secrets.reset_key()).await?)
             }
+            Call::ResetTime {} => Reply::ResetTime(Box::pin(time::reset(replica)).await?),
             Call::ListDatasets { owner, .. } => {
                 Reply::ListDatasets(raft.read(|state| datasets::list(state, &owner.user)))
             }
@@ -268,8 +271,9 @@ impl LocalApi {
     /// Returns the cluster's problems, given the controllers that do not answer.
     pub fn problems(&self, down: &BTreeSet<u64>, gpus: &[GpuView]) -> Vec<Problem> {
         let (members, lab) = (self.replica.raft.status().members, self.autopilot.get());
-        let of_jobs = resource_problems::list(&self.replica, &self.changes.storage);
-        problems::list((&members, down), &self.list_workers(), gpus, lab.map(Arc::as_ref), of_jobs)
+        let mut others = resource_problems::list(&self.replica, &self.changes.storage);
+        others.extend(time::problems(&self.replica, lab.is_some()));
+        problems::list((&members, down), &self.list_workers(), gpus, lab.map(Arc::as_ref), others)
     }
 
     fn start_backup(&self) -> Result<BackupStream, ApiError> {

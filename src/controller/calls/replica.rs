@@ -7,9 +7,9 @@ use tokio::sync::watch;
 use crate::leadership::term::Term;
 use crate::raft::{Clock, Raft};
 use crate::store;
-use drigs_client::api::{ApiError, ErrorKind, ErrorReason, Position};
-use drigs_core::level::ACTION_KEYS;
-use drigs_core::state::{Command, Event, State};
+use drigs_client::api::{ApiError, ErrorKind, ErrorReason, Position, write_key};
+use drigs_core::level::{ACTION_KEYS, WRITE_KEYS};
+use drigs_core::state::{Command, Event, State, WriteKey};
 
 /// Gives API handlers read and write access to the cluster state through this controller's Raft node.
 #[derive(Clone, Debug)]
@@ -92,8 +92,30 @@ impl Replica {
     }
 
     /// Commits `commands` in one log entry. Each is applied or rejected by itself.
+    ///
+    /// A call's first proposal takes its [`WriteKey`], and its commands then share one outcome. Submissions have keys of their own.
     pub async fn propose_all(&self, commands: Vec<Command>) -> Result<Vec<Applied>, ApiError> {
         self.require_level(commands.iter().map(Command::level).max().unwrap_or(0)).await?;
+        let Some(key) = write_key::take() else { return self.commit(commands).await };
+        if commands.iter().all(Command::is_submission) {
+            self.raft.read(|state| state.check_write(key))?;
+            return self.commit(commands).await;
+        }
+        let count = commands.len();
+        Ok(vec![self.commit(vec![Command::Keyed { key, commands }]).await?.remove(0); count])
+    }
+
+    /// Takes the current call's key, if it has one and the cluster supports it.
+    pub fn write_key(&self) -> Option<WriteKey> {
+        write_key::take().filter(|_| self.feature_level() >= WRITE_KEYS)
+    }
+
+    /// Makes the cluster refuse all further copies of a write.
+    pub async fn supersede(&self, key: WriteKey) -> Result<(), ApiError> {
+        self.commit(vec![Command::Keyed { key, commands: Vec::new() }]).await?.remove(0).map(drop)
+    }
+
+    async fn commit(&self, commands: Vec<Command>) -> Result<Vec<Applied>, ApiError> {
         let written = self.with_quorum(self.raft.propose(commands)).await??;
         let at = Position { index: written.index, term: written.term, node: self.raft.id() };
         let outcomes = written.outcomes.into_iter().map(|outcome| match outcome {

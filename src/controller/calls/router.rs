@@ -21,9 +21,9 @@ use crate::{
 use drigs_client::api::SharedHandler;
 use drigs_client::api::services::ServiceList;
 use drigs_client::api::{
-    ActRequest, Answer, Api, ApiError, Call, CallKind, Consistency, ErrorKind, EventFilter,
-    EventPage, Handler, MAX_PAGE_SIZE, Reply, Routing, UsageFilter, UsageReport, UtilizationFilter,
-    UtilizationReport, new_key,
+    ActRequest, Answer, Api, ApiError, Call, CallInfo, CallKind, Consistency, ErrorKind,
+    EventFilter, EventPage, Handler, MAX_PAGE_SIZE, Reply, Routing, UsageFilter, UsageReport,
+    UtilizationFilter, UtilizationReport, new_key, write_key,
 };
 use drigs_client::rpc::{
     client::{Client, ClientConfig},
@@ -197,7 +197,7 @@ impl Router {
         if let Some(after) = gap_after {
             events::fill_gap(&mut page, &after, &others);
         }
-        events::merge(&mut page, others, limit);
+        events::merge(&mut page, others, limit, self.0.local.replica.clock.now());
         Ok(page)
     }
 }
@@ -207,10 +207,10 @@ impl SharedHandler for Forwarder {
         let (this, info) = (self, call.info());
         match info.routing {
             Routing::Local => this.local.handle(call),
-            Routing::Leader => Box::pin(async move { this.forward(&call, info.idempotent).await }),
+            Routing::Leader => Box::pin(async move { this.forward(&call, &info).await }),
             Routing::PreferLeader => Box::pin(async move {
                 if this.raft.living_leader().await.is_some() {
-                    match this.forward(&call, info.idempotent).await {
+                    match this.forward(&call, &info).await {
                         Err(error) if error.kind == ErrorKind::Unavailable => {}
                         result => return result,
                     }
@@ -223,7 +223,10 @@ impl SharedHandler for Forwarder {
 
 impl Forwarder {
     /// Has the leader handle `call`. An idempotent call is retried across leader changes until [`LEADER_TIMEOUT`].
-    async fn forward(&self, call: &Call, idempotent: bool) -> Result<Reply, ApiError> {
+    async fn forward(&self, call: &Call, info: &CallInfo) -> Result<Reply, ApiError> {
+        let idempotent = info.idempotent;
+        // The retries here also need a key, if the client sent none.
+        let key = info.is_write().then(|| write_key::take().unwrap_or_else(write_key::unordered));
         let mut leadership = self.raft.leadership();
         if !idempotent {
             // There is only one try, so wait for a leader first. If none appears, the try reports that.
@@ -233,10 +236,13 @@ impl Forwarder {
         let began = Instant::now();
         let deadline = began + LEADER_TIMEOUT;
         loop {
-            let error = match self.try_leader(call.clone(), &mut leadership, deadline).await {
-                Err(error) if idempotent && error.kind == ErrorKind::Unavailable => error,
-                result => return result,
-            };
+            let error =
+                match write_key::scope(key, self.try_leader(call, &mut leadership, deadline)).await
+                {
+                    Err(error) if error.is_superseded() => return Err(error),
+                    Err(error) if idempotent && error.kind == ErrorKind::Unavailable => error,
+                    result => return result,
+                };
             if self.raft.living_leader().await.is_none() && began.elapsed() >= LEADERLESS_TIMEOUT {
                 // A leader without a quorum has already given the more precise error.
                 return Err(if leadership.borrow().is_me { error } else { self.no_leader() });
@@ -254,20 +260,20 @@ impl Forwarder {
 
     async fn try_leader(
         &self,
-        call: Call,
+        call: &Call,
         leadership: &mut watch::Receiver<Leadership>,
         deadline: Instant,
     ) -> Result<Reply, ApiError> {
         let now = leadership.borrow_and_update().clone();
         if now.is_me {
-            return self.local.handle(call).await;
+            return self.local.handle(call.clone()).await;
         }
         let address = now.leader_address.ok_or_else(|| self.no_leader())?;
         let deadline = match call.method().kind() {
             CallKind::Unary => deadline,
             CallKind::Slow | CallKind::LongPoll | CallKind::Stream => deadline + TRY_TIMEOUT,
         };
-        let reply = self.client(&address, TRY_TIMEOUT)?.handle(call);
+        let reply = self.client(&address, TRY_TIMEOUT)?.handle(call.clone());
         let message = tokio::select! {
             result = tokio::time::timeout_at(deadline, reply) => match result {
                 Ok(result) => return result,
@@ -313,7 +319,7 @@ impl Forwarder {
             Some(cause) => {
                 unavailable(format!("this controller has not joined a cluster yet: {cause}"))
             }
-            None => unavailable("no leader: a majority of the controllers cannot reach each other"),
+            None => unavailable(self.raft.why_leaderless()),
         }
     }
 }

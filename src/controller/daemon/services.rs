@@ -20,7 +20,7 @@ use crate::{
     history::events::EventFeed,
     leadership::{
         leader::{self, SharedPlanner},
-        preparer, upgrade,
+        preparer, time, upgrade,
     },
     machines::Autopilot,
     monitoring::metrics::Metrics,
@@ -180,6 +180,7 @@ impl ControllerServices {
             terms_sender,
             stopping.clone(),
         ));
+        drigs_client::spawn(stopping.clone().run_until_cancelled_owned(time::run(replica.clone())));
         let upgrading = drigs_client::spawn(upgrade::run(raft, terms, stopping.clone()));
         ControllerServices {
             services,

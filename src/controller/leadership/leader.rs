@@ -32,7 +32,7 @@ const TICK: Duration = Duration::from_millis(100);
 const IDLE_BACKOFF_FACTOR: u32 = 5;
 /// The leader skips a sleep between two scheduling rounds that would be shorter than this.
 const MIN_BACKOFF: Duration = Duration::from_micros(500);
-/// Largest forward jump of the cluster's clock that the leader tolerates. After a larger jump, the leader restarts its reconcile
+/// Largest jump of the cluster's clock that the leader tolerates. After a larger jump, the leader restarts its reconcile
 /// loop and gives every worker a fresh lease.
 const MAX_CLOCK_JUMP: Millis = Millis::from_secs(1);
 /// If the data directory has a file of this name when a term begins, the leader does not run the planner. An operator can then
@@ -79,7 +79,7 @@ pub async fn run(
 #[derive(PartialEq, Eq)]
 enum LoopExit {
     Deposed,
-    /// The leader's clock jumped forward, so the loop must restart. This controller may still be the leader.
+    /// The leader's clock jumped, so the loop must restart. This controller may still be the leader.
     ClockJumped,
 }
 
@@ -120,7 +120,7 @@ impl Leader {
             return LoopExit::Deposed;
         }
         info!(term = number, "became the leader");
-        clock.catch_up(raft.read(|state| state.counters.now));
+        raft.read(|state| clock.follow(&state.counters));
         let term = Arc::new(Term::new(number, raft.clone(), fence, clock.steady(), *lease, ended));
         // A task of its own, so that assignments are sent while the next round is planned.
         drigs_client::spawn(term.clone().wake_sessions());
@@ -131,10 +131,7 @@ impl Leader {
         match end {
             LoopExit::Deposed => info!(term = number, "no longer the leader"),
             LoopExit::ClockJumped => {
-                info!(
-                    term = number,
-                    "the leader's clock jumped forward; renewing all worker leases"
-                )
+                info!(term = number, "the leader's clock jumped; renewing all worker leases")
             }
         }
         end
@@ -157,7 +154,7 @@ impl Leader {
                 decided = self.reconcile_once(term, limits) => !decided,
                 () = term.ended.cancelled() => return LoopExit::Deposed,
             };
-            if self.clock.now().since(term.now()) > MAX_CLOCK_JUMP {
+            if self.clock.now().0.abs_diff(term.now().0) > MAX_CLOCK_JUMP.0 {
                 return LoopExit::ClockJumped;
             }
             let backoff = (started.elapsed() * IDLE_BACKOFF_FACTOR).min(TICK);

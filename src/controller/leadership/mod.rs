@@ -8,6 +8,7 @@ pub(crate) mod preparer;
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod reconcile;
 pub(crate) mod term;
+pub(crate) mod time;
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub(crate) mod traffic;
 pub(crate) mod upgrade;

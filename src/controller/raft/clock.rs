@@ -3,13 +3,11 @@
 //! Cluster time is the latest time that a majority of the Raft voters' wall clocks have reached. With three voters, that is the
 //! median. Voters include their time in each vote response, so an elected leader has readings from a majority. Between readings,
 //! the time advances with `CLOCK_BOOTTIME`, which ignores wall clock changes and keeps counting during suspend.
+//! Only a log entry sets it back.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::Arc,
 };
 
 use parking_lot::Mutex;
@@ -18,6 +16,7 @@ use tracing::{info, warn};
 
 use crate::raft::NodeId;
 use drigs_core::model::{Collect as _, Millis, Sort as _, Timestamp};
+use drigs_core::state::Counters;
 
 /// This controller's estimate of cluster time: the latest time that a majority of the controllers' wall clocks have reached.
 /// Clones share one clock.
@@ -27,9 +26,6 @@ pub struct Clock {
     /// Reads this machine's wall clock, which is one of the voters' clocks from which the cluster's time is computed.
     wall: Read<Timestamp>,
     steady: Steady,
-    /// Milliseconds to add to `CLOCK_BOOTTIME` to get the time that the controllers agree on. The offset never decreases, so time
-    /// never runs backwards.
-    ahead: Arc<AtomicU64>,
     readings: Arc<Mutex<Readings>>,
 }
 
@@ -46,17 +42,25 @@ type Read<T> = Arc<dyn Fn() -> T + Send + Sync>;
 
 #[derive(Default)]
 struct Readings {
+    /// Milliseconds to add to `CLOCK_BOOTTIME` to get cluster time.
+    ahead: u64,
+    /// The state's [total](drigs_core::state::TimeShifts::set_back), as far as `ahead` includes it.
+    set_back: Millis,
     own: NodeId,
     voters: BTreeSet<NodeId>,
     /// Each controller's wall clock, stored as an offset in milliseconds from this machine's `CLOCK_BOOTTIME`. Adding the current
     /// `CLOCK_BOOTTIME` to an offset estimates what that controller's clock shows now.
     offsets: BTreeMap<NodeId, u64>,
+    /// The `CLOCK_BOOTTIME` at which each of `offsets` was measured.
+    measured_at: BTreeMap<NodeId, Timestamp>,
     /// Controllers whose clocks are currently skewed. They are remembered so that each warning is logged only once.
     skewed: BTreeSet<NodeId>,
 }
 
-/// Clock skew, in milliseconds, above which a warning is logged.
+/// Clock skew, in milliseconds, above which a clock counts as wrong.
 const MAX_SKEW_MS: u64 = 60_000;
+/// Controllers probe each other every few seconds. An older reading is of one that is down, or whose clock may have changed.
+const MAX_READING_AGE: Millis = Millis::from_secs(15);
 
 impl Clock {
     pub fn start() -> Self {
@@ -66,7 +70,7 @@ impl Clock {
     /// Creates a clock with custom time sources, which replace the system's wall clock and `CLOCK_BOOTTIME`.
     pub fn of(wall: Read<Timestamp>, boot: Read<Millis>) -> Self {
         let steady = Steady { boot, ahead: 0 };
-        Clock { wall, steady, ahead: Arc::default(), readings: Arc::default() }
+        Clock { wall, steady, readings: Arc::default() }
     }
 
     pub fn now(&self) -> Timestamp {
@@ -76,13 +80,51 @@ impl Clock {
     /// Returns a clock for measuring intervals. It starts at the current time and never jumps, even if this clock is later set
     /// forward to match other controllers.
     pub fn steady(&self) -> Steady {
-        Steady { ahead: self.ahead.load(Ordering::Acquire), ..self.steady.clone() }
+        Steady { ahead: self.readings.lock().ahead, ..self.steady.clone() }
     }
 
     /// Moves this clock forward to the timestamp `seen`, if the clock is behind it. Callers pass a timestamp from the replicated
     /// state, so that new events are never dated before stored ones.
     pub fn catch_up(&self, seen: Timestamp) {
-        self.set_forward(self.steady.offset_to(seen));
+        let mut readings = self.readings.lock();
+        readings.ahead = readings.ahead.max(self.steady.offset_to(seen));
+    }
+
+    /// Catches up with the state, after going back by as much as the state has.
+    pub(crate) fn follow(&self, counters: &Counters) {
+        let (mut readings, total) = (self.readings.lock(), counters.time_shifts.set_back);
+        if total > readings.set_back {
+            readings.ahead = readings.ahead.saturating_sub(total.0 - readings.set_back.0);
+            readings.set_back = total;
+            readings.offsets.clear();
+        }
+        self.update(readings);
+        self.catch_up(counters.now);
+    }
+
+    /// Returns the [log time](drigs_core::state::TimeShifts).
+    pub(super) fn log_time(&self) -> Timestamp {
+        let readings = self.readings.lock();
+        self.boot() + Millis(readings.ahead) + readings.set_back
+    }
+
+    /// Returns the time of each voter's clock that differs from cluster time.
+    pub(crate) fn skewed(&self) -> BTreeMap<NodeId, Timestamp> {
+        let readings = self.readings.lock();
+        let skewed =
+            readings.of_voters().filter(|(_, it)| it.abs_diff(readings.ahead) > MAX_SKEW_MS);
+        skewed.map(|(id, offset)| (id, self.boot() + Millis(offset))).into_map()
+    }
+
+    /// Returns the time on which a majority of the voters agree, if all voters that answer are behind cluster time.
+    pub(crate) fn earlier_time(&self) -> Option<Timestamp> {
+        let readings = self.readings.lock();
+        let common = quorum_time(&readings.voters, &readings.offsets)?;
+        let agreeing =
+            readings.of_voters().filter(|(_, it)| it.abs_diff(common) <= MAX_SKEW_MS).count();
+        let are_behind =
+            readings.of_voters().all(|(_, it)| readings.ahead.saturating_sub(it) > MAX_SKEW_MS);
+        (are_behind && 2 * agreeing > readings.voters.len()).then(|| self.boot() + Millis(common))
     }
 
     /// Reads `CLOCK_BOOTTIME`.
@@ -108,19 +150,18 @@ impl Clock {
         let reading = reading.unwrap_or_else(|| self.wall());
         let mut readings = self.readings.lock();
         readings.offsets.insert(id, self.steady.offset_to(reading));
+        readings.measured_at.insert(id, self.boot());
         self.update(readings);
     }
 
     fn update(&self, mut readings: parking_lot::MutexGuard<'_, Readings>) {
-        let own = readings.own;
-        readings.offsets.insert(own, self.steady.offset_to(self.wall()));
+        let Readings { own, offsets, measured_at, .. } = &mut *readings;
+        measured_at.retain(|_, at| self.boot().since(*at) <= MAX_READING_AGE);
+        offsets.retain(|id, _| measured_at.contains_key(id));
+        offsets.insert(*own, self.steady.offset_to(self.wall()));
         let Some(quorum_time) = quorum_time(&readings.voters, &readings.offsets) else { return };
-        self.set_forward(quorum_time);
-        readings.log_skew(self.ahead.load(Ordering::Acquire));
-    }
-
-    fn set_forward(&self, ahead: u64) {
-        self.ahead.fetch_max(ahead, Ordering::AcqRel);
+        readings.ahead = readings.ahead.max(quorum_time);
+        readings.log_skew();
     }
 }
 
@@ -137,8 +178,13 @@ impl Steady {
 }
 
 impl Readings {
+    fn of_voters(&self) -> impl Iterator<Item = (NodeId, u64)> {
+        self.voters.iter().filter_map(|id| Some((*id, *self.offsets.get(id)?)))
+    }
+
     /// Logs once when a controller's clock becomes skewed, and once when it recovers.
-    fn log_skew(&mut self, ahead: u64) {
+    fn log_skew(&mut self) {
+        let ahead = self.ahead;
         let is_skewed =
             |id: &NodeId| self.offsets.get(id).is_some_and(|it| it.abs_diff(ahead) > MAX_SKEW_MS);
         let skewed = self.voters.iter().copied().filter(is_skewed).into_set();
@@ -148,10 +194,11 @@ impl Readings {
             let direction = if offset > ahead { "ahead of" } else { "behind" };
             warn!(
                 controller,
-                "a controller's clock is off: it is {by} {direction} cluster time and is ignored; synchronize the clock, for example with NTP"
+                "a controller's clock is off: it is {by} {direction} cluster time and is ignored; `drigs status` shows which of them to correct"
             );
         }
-        for controller in self.skewed.difference(&skewed) {
+        for controller in self.skewed.difference(&skewed).filter(|id| self.offsets.contains_key(id))
+        {
             info!(controller, "a controller's clock is in sync again");
         }
         self.skewed = skewed;
@@ -178,6 +225,8 @@ fn boot_time() -> Millis {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
     use super::*;
 
     /// Runs `script` on controller 1 and asserts cluster time after each step, in hours. The script starts with the local clock.
@@ -228,9 +277,49 @@ mod tests {
     }
 
     #[test]
-    fn time_never_goes_back() {
+    fn readings_never_set_the_time_back() {
         check(3, "100 seen 110 2 100 3 100 pass 3", "0 110 110 110 113");
         check(3, "100 2 100 2 50 3 50", "0 100 100 100");
+    }
+
+    /// Returns the clock of controller 1, of three, after cluster time has reached hour 900 and the voters have shown `hours`.
+    fn after_jump(hours: &[u64]) -> Clock {
+        let at = |hours| Timestamp(0) + Millis::from_hours(hours);
+        let own = at(hours[0]);
+        let clock = Clock::of(Arc::new(move || own), Arc::new(Millis::default));
+        clock.set_voters(1, (1..=3).collect());
+        clock.catch_up(at(900));
+        (2..).zip(&hours[1..]).for_each(|(id, hours)| clock.record_peer(id, Some(at(*hours))));
+        clock
+    }
+
+    #[test]
+    fn time_returns_only_to_a_majority_that_no_voter_contradicts() {
+        let earlier = |hours: &[u64]| after_jump(hours).earlier_time().map(|it| it.0 / 3_600_000);
+        assert_eq!(
+            [&[100, 100, 100][..], &[100, 100], &[5, 100, 100]].map(earlier),
+            [Some(100); 3]
+        );
+        assert_eq!(
+            [&[100][..], &[100, 5], &[100, 100, 900], &[900, 900, 900]].map(earlier),
+            [None; 4]
+        );
+    }
+
+    /// mlflow/mlflow#25199 and apache/jackrabbit-oak#453: a change of the clock changed the length of a lease.
+    #[test]
+    fn the_return_moves_neither_leases_nor_log_time_and_drops_old_readings() {
+        let clock = after_jump(&[100, 900, 900]);
+        let (steady, before) = (clock.steady(), clock.now());
+        let mut counters = Counters { now: clock.wall(), ..Counters::default() };
+        counters.time_shifts.set_back = Millis::from_hours(800);
+        for _ in 0..2 {
+            clock.follow(&counters);
+            assert_eq!(
+                [clock.now(), steady.now(), clock.log_time()],
+                [clock.wall(), before, before]
+            );
+        }
     }
 
     #[test]

@@ -167,7 +167,7 @@ async fn collect(
             }
             proposals.push(next);
         }
-        let batch = proposals.encode(clock.now());
+        let batch = proposals.encode(clock.log_time());
         let is_busy = held.is_none() && proposals.proposals.len() >= BUSY_PROPOSALS;
         // Submit before spawning, so that batches stay in order.
         let answer = log.submit(batch.clone(), proposals.fence.as_ref()).await;

@@ -66,7 +66,7 @@ pub struct Replica {
     /// Token that is cancelled at shutdown to close the replication streams from the leader.
     pub leaving: CancellationToken,
     closed: AtomicBool,
-    log: LogStorage,
+    pub(super) log: LogStorage,
     state_machine: StateMachine,
     /// Periodic background tasks, which are aborted when the replica is dropped.
     _tasks: JoinSet<()>,
@@ -280,7 +280,7 @@ async fn start(
         connector: config.ways.clone(),
         clock: config.clock.clone(),
     };
-    config.clock.catch_up(shared.state().counters.now);
+    config.clock.follow(&shared.state().counters);
     config.clock.set_voters(id, voters_at_start(&config.peers, &shared));
     let was_empty = log.is_empty();
     let identity_check = IdentityCheck {

@@ -52,6 +52,7 @@ pub use self::problem::Problem;
 pub(crate) use self::services::{GatewaySignIn, ServiceSession};
 pub use self::state::{AppState, Backend, Origin, RaftStatus};
 use drigs_client::api::ErrorKind;
+use drigs_client::api::write_key;
 
 /// Maximum time that a request waits for its turn when the limit on concurrent requests is reached.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -98,6 +99,7 @@ pub fn router(app: AppState) -> Router {
         .and(NotForContentType::const_new(artifacts::OCTET_STREAM))
         .and(NotForContentType::const_new(artifacts::TAR));
     router
+        .route_layer(middleware::from_fn(with_write_key))
         .route_layer(known_only)
         .with_state(app.clone())
         .route("/openapi.json", get(move || async move { Json(description.as_ref().clone()) }))
@@ -107,6 +109,11 @@ pub fn router(app: AppState) -> Router {
         .layer(DefaultBodyLimit::max(problem::MAX_BODY_BYTES))
         .layer(middleware::from_fn_with_state(app, limit_and_secure))
         .layer(CompressionLayer::new().compress_when(compressible))
+}
+
+async fn with_write_key(request: Request, next: Next) -> Result<Response, Problem> {
+    let key = write_key::of_headers(request.headers())?;
+    Ok(write_key::scope(key, next.run(request)).await)
 }
 
 fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {

@@ -7,7 +7,7 @@ use tracing::{info, warn};
 
 use super::{key::Key, keyring::Keyring};
 use crate::calls::replica::{Replica, unavailable};
-use drigs_client::api::{ApiError, ErrorKind};
+use drigs_client::api::{ApiError, ErrorKind, write_key};
 use drigs_core::level::REMOTE_LEVEL;
 use drigs_core::model::SecretChange;
 use drigs_core::state::{Command, State};
@@ -30,7 +30,8 @@ impl KeyInstaller {
     pub async fn current_key(&self) -> Result<Key, ApiError> {
         let mut candidate = self.candidate.lock().await;
         let Some(id) = self.keyring.current_id() else {
-            return self.install(&mut candidate, None).await;
+            // The call's write key is for the value that it stores.
+            return write_key::scope(None, self.install(&mut candidate, None)).await;
         };
         drop(candidate);
         self.keyring.get(&id).await

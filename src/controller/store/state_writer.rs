@@ -184,7 +184,7 @@ impl Shared {
 
     fn record_written(&self, applied: &Applied, counters: &Counters) {
         self.written_index.store(applied.position.map_or(0, |at| at.index), Ordering::Release);
-        self.written_time.store(counters.now.0, Ordering::Release);
+        self.written_time.store(counters.log_time().0, Ordering::Release);
     }
 
     fn closed(&self) -> Error {

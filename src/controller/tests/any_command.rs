@@ -311,6 +311,7 @@ fn leader() -> impl Strategy<Value = Command> {
         1 => (attempt_id(), worker_id()).prop_map(|(attempt, worker)| Command::DropRunLease { attempt, worker }),
         3 => (attempt_id(), worker_id(), prop::sample::select(drigs_core::model::AttemptStage::ALL.to_vec()))
             .prop_map(|(attempt, worker, stage)| Command::SetStage { attempt, worker, stage }),
+        1 => (attempt_id(), worker_id()).prop_map(|(attempt, worker)| Command::RecordExpiry { attempt, worker }),
         1 => (attempt_id(), worker_id()).prop_map(|(attempt, worker)| Command::RecordDeletion { attempt, worker }),
         3 => (attempt_id(), worker_id()).prop_map(|(attempt, worker)| Command::ReleasePart { attempt, worker, epoch: Epoch(1) }),
         1 => (worker_id(), amount(), amount(), prop::collection::vec((amount(), amount().prop_map(Millis)), 0..3))
@@ -326,7 +327,15 @@ fn leader() -> impl Strategy<Value = Command> {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let command = prop_oneof![3 => users().boxed(), 3 => workers().boxed(), 2 => leader().boxed()];
+    let keyed = (0..9_u128, 0..2_u128, amount(), prop::collection::vec(users(), 0..3)).prop_map(
+        |(id, client, number, commands)| {
+            let [id, client] = [id, client].map(uuid::Uuid::from_u128);
+            Command::Keyed { key: drigs_core::state::WriteKey { id, client, number }, commands }
+        },
+    );
+    let set_back = (0..200_000_000_u64)
+        .prop_map(|to| Command::SetTimeBack { to: drigs_core::model::Timestamp(to) });
+    let command = prop_oneof![12 => users().boxed(), 12 => workers().boxed(), 8 => leader().boxed(), 2 => keyed.boxed(), 1 => set_back.boxed()];
     prop_oneof![
         8 => command.prop_map(|command| Step::Command(Box::new(command))),
         2 => Just(Step::Plan),

@@ -6,10 +6,11 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::level::{
-    BATCH_LEVEL, CANCEL_BY_STATE, CHECKPOINT_SIGNALS, CONTAINER_OPTIONS, ENVIRONMENTS_LEVEL,
-    EXACT_RESULTS_LEVEL, GANGS, LAB_LEVEL, OOM_CAUSES, OVERLAP_LEVEL, PROJECTS_LEVEL,
-    PROTECTION_LEVEL, REMOTE_LEVEL, RESTRICTED_QUEUES, RULES, SERVING_LEVEL, SHARED_CLUSTER_LEVEL,
-    STAGES_LEVEL, TOKENS, USABLE_GPUS_LEVEL, WEBHOOK_FORMATS, WORKER_FAULTS_LEVEL,
+    BATCH_LEVEL, CANCEL_BY_STATE, CHECKPOINT_SIGNALS, CLOCK_RESET_LEVEL, CONTAINER_OPTIONS,
+    ENVIRONMENTS_LEVEL, EXACT_RESULTS_LEVEL, EXPIRY_EVENTS, GANGS, LAB_LEVEL, OOM_CAUSES,
+    OVERLAP_LEVEL, PROJECTS_LEVEL, PROTECTION_LEVEL, REBUILDS_LEVEL, REMOTE_LEVEL,
+    RESTRICTED_QUEUES, RULES, SERVING_LEVEL, SHARED_CLUSTER_LEVEL, STAGES_LEVEL, TOKENS,
+    USABLE_GPUS_LEVEL, WEBHOOK_FORMATS, WORKER_FAULTS_LEVEL, WRITE_KEYS,
 };
 use crate::model::{
     AttemptId, AttemptStage, Backend, BlobChange, Bytes, Capabilities, DatasetChange, Ending,
@@ -22,7 +23,7 @@ use crate::model::{
 /// One Raft log entry: commands that were proposed together. The proposer's leadership is checked once for all of them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Batch {
-    /// The leader's wall-clock time when it proposed the batch. Advances the state machine's clock, which never moves backwards.
+    /// The leader's [log time](super::TimeShifts) when it proposed the batch. Advances the state machine's clock.
     pub at: Timestamp,
     pub commands: Vec<Command>,
 }
@@ -82,6 +83,13 @@ pub enum Command {
         job: JobId,
         command: Box<Command>,
     },
+    /// Applies the commands of one write, unless it is a repeat or superseded. It is rejected if all of them are. Without commands,
+    /// it records that the write has ended.
+    #[doc(hidden)]
+    Keyed {
+        key: super::WriteKey,
+        commands: Vec<Command>,
+    },
 
     // Reports from workers.
     RegisterWorker(RegisterWorker),
@@ -113,6 +121,12 @@ pub enum Command {
     /// Records that a worker has deleted the only copy of a finished attempt's files, to make room.
     #[doc(hidden)]
     RecordDeletion {
+        attempt: AttemptId,
+        worker: WorkerId,
+    },
+    /// Like `RecordDeletion`, for files that have reached the worker's `--keep-output`. It is only an event.
+    #[doc(hidden)]
+    RecordExpiry {
         attempt: AttemptId,
         worker: WorkerId,
     },
@@ -252,6 +266,11 @@ pub enum Command {
         worker: WorkerId,
         epoch: Epoch,
     },
+    /// Sets cluster time back, together with the times that were recorded while it was ahead.
+    #[doc(hidden)]
+    SetTimeBack {
+        to: Timestamp,
+    },
     /// Raises the cluster's [feature level](crate::level), once every controller supports the new level.
     RaiseFeatureLevel {
         level: u32,
@@ -317,10 +336,22 @@ impl RegisterWorker {
 }
 
 impl Command {
+    #[doc(hidden)]
+    pub fn is_submission(&self) -> bool {
+        matches!(self, Command::SubmitJob(_) | Command::SubmitJobWithFiles { .. })
+    }
+
     /// Returns the minimum cluster [feature level](crate::level) at which the command can be proposed.
     pub fn level(&self) -> u32 {
         match self {
             Command::Once { command, .. } => command.level(),
+            Command::Keyed { commands, .. } => {
+                commands.iter().map(Command::level).fold(WRITE_KEYS, u32::max)
+            }
+            Command::SetTimeBack { .. } => CLOCK_RESET_LEVEL,
+            Command::ChangeLab(
+                LabChange::Supersede { .. } | LabChange::DistrustTimes | LabChange::Revoke(_),
+            ) => REBUILDS_LEVEL,
             Command::ChangeLab(_) => LAB_LEVEL,
             Command::ChangeRules(RuleChange::Set(
                 Setting::WithholdGpu { .. } | Setting::CudaCheck(_),
@@ -364,6 +395,7 @@ impl Command {
             | Command::RecordSilence { .. } => WORKER_FAULTS_LEVEL,
             Command::ReleasePart { .. } => OVERLAP_LEVEL,
             Command::SetStage { .. } | Command::RecordDeletion { .. } => STAGES_LEVEL,
+            Command::RecordExpiry { .. } => EXPIRY_EVENTS,
             Command::CancelInStates { .. } => CANCEL_BY_STATE,
             Command::UpdateJob { update, .. } if update.changes_description() => {
                 EXACT_RESULTS_LEVEL

@@ -6,8 +6,9 @@ use crate::model::{JobId, Timestamp};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyUse {
     pub job: JobId,
+    /// In [log time](super::TimeShifts).
     pub at: Timestamp,
-    /// The request's hash, to detect reuse of the key for a different request.
+    /// The request's hash, to detect reuse of the key for a different request. For a [`WriteKey`](super::WriteKey), its number.
     pub digest: Digest,
 }
 
@@ -15,7 +16,7 @@ pub struct KeyUse {
 /// hash, because requests contain no maps with a random order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "&str")]
-pub struct Digest(u128);
+pub struct Digest(pub(super) u128);
 
 impl Digest {
     pub fn of(request: &impl Serialize) -> Self {

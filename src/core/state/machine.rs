@@ -134,9 +134,18 @@ pub struct Counters {
     pub model_owners: BTreeMap<String, (UserName, JobId)>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub removed_users: BTreeMap<UserName, Removal>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[doc(hidden)]
+    pub time_shifts: super::TimeShifts,
 }
 
 impl Counters {
+    /// Returns the [log time](super::TimeShifts) of the latest entry.
+    #[doc(hidden)]
+    pub fn log_time(&self) -> Timestamp {
+        self.now + self.time_shifts.set_back
+    }
+
     /// Returns the total number of jobs ever submitted.
     pub fn jobs_taken(&self) -> u64 {
         self.jobs_submitted.saturating_sub(self.skipped_jobs.len() + self.task_numbers)

@@ -19,7 +19,9 @@ mod refusal;
 mod retention;
 mod shares;
 mod table;
+mod time_shifts;
 mod usage;
+mod write_key;
 
 pub use self::apply::{MAX_KEYS_IN_MEMORY, MAX_PREFETCHED, MAX_UNFINISHED_JOBS};
 pub use self::command::spec_level;
@@ -33,6 +35,8 @@ pub use self::machine::{Changes, Counters, State};
 pub use self::query::TaskCounts;
 pub use self::refusal::{Conflict, InvalidValue};
 pub use self::table::{Change, Table};
+pub use self::time_shifts::TimeShifts;
+pub use self::write_key::WriteKey;
 
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

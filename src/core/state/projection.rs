@@ -17,6 +17,9 @@ struct Before {
 impl State {
     /// Applies `command` and buffers its cluster events until [`State::take_changes`].
     pub(super) fn apply_and_emit(&mut self, command: Command) -> Outcome {
+        if let Command::Keyed { key, commands } = command {
+            return self.apply_keyed(key, commands, Self::apply_and_emit);
+        }
         let worker = match &command {
             Command::RegisterWorker(it) => {
                 self.worker_of(it.uuid).map(|(_, worker)| worker.clone())
@@ -121,6 +124,11 @@ impl State {
                 let text = format!("{attempt}: {} returned with its result", self.name_of(*id));
                 job("REINSTATED", attempt.task.job, text)
             }
+            Command::RecordExpiry { attempt, worker: id } => {
+                let name = self.name_of(*id);
+                let text = Job::expiry_notice(*attempt, &name);
+                Note { worker: Some(name), ..job("EXPIRED", attempt.task.job, text) }
+            }
             Command::RecordDeletion { attempt, worker: id } => {
                 let name = self.name_of(*id);
                 let text = Job::deletion_notice(*attempt, &name);
@@ -141,6 +149,8 @@ impl State {
                 Note::new("UPGRADED", format!("feature level {level}"))
             }
             Command::SubmitJob(_)
+            | Command::Keyed { .. }
+            | Command::SetTimeBack { .. }
             | Command::SubmitJobWithFiles { .. }
             | Command::SetCapabilities { .. }
             | Command::ChangeBlobs(_)

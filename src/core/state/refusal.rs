@@ -38,6 +38,9 @@ pub enum InvalidValue {
 /// The reason for rejecting a request that conflicts with the current state of a job or queue.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
+    #[error("this copy of the request arrived after a later one, and was not applied; retry")]
+    #[doc(hidden)]
+    Superseded,
     #[error("the model `{name}` belongs to job {job} of another user; choose another name")]
     ModelTaken { name: String, job: JobId },
     #[error(

@@ -44,10 +44,10 @@ impl State {
 
     /// Reads the retention clock, as of a log entry at `now`.
     pub(super) fn retention_time(&self, now: Timestamp) -> Timestamp {
-        Timestamp(now.0.saturating_sub(self.retention_lag(now).0))
+        (now + self.counters.time_shifts.set_back).before(self.retention_lag(now))
     }
 
-    /// Returns how far the retention clock is behind cluster time, as of a log entry at `now`.
+    /// Returns how far the retention clock is behind [log time](super::TimeShifts), as of a log entry at `now`.
     pub(super) fn retention_lag(&self, now: Timestamp) -> Millis {
         if self.counters.feature_level < RETENTION_LEVEL || self.retained_jobs.is_empty() {
             return self.counters.retention_lag;

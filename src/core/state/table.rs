@@ -68,6 +68,21 @@ impl<K: Ord + Clone, V, S: Borrow<V> + From<V>> Table<K, V, S> {
         self.rows.insert(key, row.into());
     }
 
+    /// Lets `change` edit each row, and marks those that then differ. The caller must rebuild the indexes.
+    pub(super) fn change_all(&mut self, change: impl Fn(&K, &mut V))
+    where
+        V: Clone + PartialEq,
+    {
+        for (key, stored) in &mut self.rows {
+            let mut row = S::borrow(stored).clone();
+            change(key, &mut row);
+            if row != *S::borrow(stored) {
+                *stored = row.into();
+                self.changes.insert(key.clone(), Change::Put);
+            }
+        }
+    }
+
     pub(super) fn delete(&mut self, key: &K) {
         if self.rows.remove(key).is_some() {
             self.changes.insert(key.clone(), Change::Delete);

@@ -22,7 +22,7 @@ pub struct Detached {
     pub env: Vec<(String, String)>,
     /// By name, such as `controller-1` and `worker-2`.
     pub members: BTreeMap<String, Member>,
-    /// `drigs lab` skips a port whose UDP port is bound. These keep other labs off the address of a killed controller.
+    /// `drigs lab` skips a port whose UDP port is bound. These keep other labs off the addresses of a killed controller.
     reservations: Vec<UdpSocket>,
 }
 
@@ -68,7 +68,9 @@ impl Detached {
             let member = Member::adopt(pid, &lab.env, lab.log(&name))?;
             lab.members.insert(name, member);
         }
-        for address in lab.access()?.controllers.split(',') {
+        let addresses =
+            lab.members.values().flat_map(|it| ["--listen", "--http"].map(|flag| it.flag(flag)));
+        for address in addresses.flatten() {
             // Fails if another process holds the UDP port, which reserves it too.
             lab.reservations.extend(UdpSocket::bind(address).ok());
         }
@@ -128,6 +130,13 @@ impl Detached {
 
 impl Drop for Detached {
     fn drop(&mut self) {
+        for (name, member) in self.members.iter().filter(|_| std::thread::panicking()) {
+            let log = fs::read_to_string(self.log(name)).unwrap_or_default();
+            eprintln!("the log of {name} (running: {}) ends with:", member.is_alive());
+            log.lines()
+                .skip(log.lines().count().saturating_sub(12))
+                .for_each(|it| eprintln!("  {it}"));
+        }
         // `drigs lab stop` does not know the restarted processes.
         self.members.retain(|_, member| !member.is_child());
         let mut command = Command::new(&self.program);

@@ -16,16 +16,18 @@ use tonic::{
 
 use super::retry::{Contact, Deadline, FailedTry, Retries, TryError};
 use super::route::{Connection, Route, Stub};
-use crate::api::{Answer, ApiError, Call, CallKind, ErrorKind, Handler, Method, Reply};
+use crate::api::{Answer, ApiError, Call, CallKind, ErrorKind, Handler, Method, Reply, write_key};
 use crate::rpc::{
     codec::{API_SERVICE, RawCodec},
     convert::{self, Failure},
     transport::{FORWARDED_HEADER, MEMBERS_HEADER, MESSAGE_LIMIT, until_error},
 };
+use drigs_core::state::WriteKey;
 
 /// Sends API calls to the controllers. All clones of a client share one sender, and so share its connection, token and timeout.
 pub(super) struct Sender {
     pub(super) route: Route,
+    pub(super) writes: Mutex<write_key::Sequence>,
     pub(super) bearer: Option<MetadataValue<Ascii>>,
     pub(super) deadline: Duration,
     /// Whether this client belongs to a controller that forwards its own clients' calls to another controller. If so, this client
@@ -46,6 +48,7 @@ pub(super) struct Outgoing {
     method: Method,
     body: Bytes,
     idempotent: bool,
+    key: Option<WriteKey>,
     /// Time added to the client's deadline for a call that is expected to take long, such as a long poll.
     extra_time: Duration,
 }
@@ -69,11 +72,19 @@ impl Handler for Arc<Sender> {
     fn handle(&self, call: Call) -> Answer<Reply> {
         let (this, call) = (self.clone(), self.encode(call));
         Box::pin(async move {
-            let call = call?;
+            let mut call = call?;
             let mut retries = Retries::new(this.deadline + call.extra_time);
-            let (connection, frames) = match call.idempotent {
-                true => this.send(&call, &mut retries).await?,
-                false => this.send_once(&call, retries.end()).await?,
+            let (connection, frames) = loop {
+                let result = match call.idempotent {
+                    true => this.send(&call, &mut retries).await,
+                    false => this.send_once(&call, retries.end()).await,
+                };
+                match (result, &mut call.key) {
+                    (Err(error), Some(key)) if error.is_superseded() && !this.forwarding => {
+                        key.client = write_key::unordered().client;
+                    }
+                    (result, _) => break result?,
+                }
             };
             let address = connection.address.clone();
             let frames =
@@ -97,7 +108,12 @@ impl Sender {
         }
         let is_slow = method.kind() == CallKind::Slow && self.deadline >= DEFAULT_DEADLINE;
         let extra_time = if is_slow { SLOW_CALL_TIME } else { info.poll_timeout };
-        Ok(Outgoing { method, body, idempotent: info.idempotent, extra_time })
+        let key = match (info.is_write(), self.forwarding) {
+            (false, _) => None,
+            (true, true) => write_key::take(),
+            (true, false) => Some(self.writes.lock().next()),
+        };
+        Ok(Outgoing { method, body, key, idempotent: info.idempotent, extra_time })
     }
 
     /// Sends a call to one controller without retries, for calls that are not safe to repeat.
@@ -157,6 +173,7 @@ impl Sender {
         retries: &mut Retries,
     ) -> Result<(Connection, Frames), TryError> {
         let end = retries.end();
+        let is_slow = call.method.kind() == CallKind::Slow;
         let start = |connection: Connection| async move {
             (self.try_on(&connection, call, end).await, connection)
         };
@@ -175,6 +192,8 @@ impl Sender {
                             failed |= connection.is(&latest);
                             retries.record(tried);
                         }
+                        // The pending try may be the one that the leader is handling.
+                        Err(TryError::Final(error)) if error.is_superseded() && is_slow && !pending.is_empty() => {}
                         result => return Ok((connection, result?)),
                     },
                     () = hedge_due(&latest, failed, call.extra_time), if can_hedge => break,
@@ -194,6 +213,10 @@ impl Sender {
         request.set_timeout(end.left() + SERVER_GRACE);
         if let Some(bearer) = &self.bearer {
             request.metadata_mut().insert("authorization", bearer.clone());
+        }
+        if let Some(key) = call.key {
+            let text = key.to_string().parse().expect("a key is valid in a header");
+            request.metadata_mut().insert(write_key::HEADER, text);
         }
         if self.forwarding {
             request.metadata_mut().insert(FORWARDED_HEADER, MetadataValue::from_static("1"));
@@ -234,6 +257,7 @@ impl Sender {
         };
         connection.mark_response();
         match error.kind {
+            ErrorKind::Unavailable if error.is_superseded() => TryError::Final(error),
             ErrorKind::Unavailable => {
                 self.fail_over(connection, error.message, Contact::Answered(error.reason))
             }

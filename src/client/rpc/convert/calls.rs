@@ -118,6 +118,7 @@ bind! {
     ListSecrets(owner, consistency): ListSecretsRequest -> one SecretList;
     SetSecret(owner, name, value): SetSecretRequest -> one Nothing;
     DeleteSecret(owner, name): DeleteSecretRequest -> one Nothing;
+    ResetTime(): Nothing -> one Nothing;
     ResetSecretKey(): Nothing -> one Nothing;
     ListDatasets(owner, consistency): ListDatasetsRequest -> one DatasetList;
     CreateDataset(owner, dataset): CreateDatasetRequest -> one Dataset;

@@ -5,7 +5,7 @@ use prost::Message;
 use super::wire::{Malformed, Wire, invalid};
 use crate::rpc::proto;
 use drigs_core::model::{Millis, Silence, Timestamp, topology::Topology};
-use drigs_core::state::{Batch, Command, RegisterWorker, SubmitJob};
+use drigs_core::state::{Batch, Command, RegisterWorker, SubmitJob, WriteKey};
 
 /// Encodes the commands of one proposal. [`join_commands`] combines several encoded proposals into one Raft log entry.
 pub fn encode_commands(commands: &[Command]) -> Vec<u8> {
@@ -53,6 +53,8 @@ oneof!(Command <=> command::Kind {
     RequeueInStates { target, states },
     DeleteQueue { name },
     Once { key, job, command },
+    Keyed { key, commands },
+    SetTimeBack { to: to_ms },
     RegisterWorker(registration),
     StartPart { attempt, worker, epoch },
     EndPart { attempt, worker, epoch, ending },
@@ -65,6 +67,7 @@ oneof!(Command <=> command::Kind {
     GiveUpAttempt { attempt, worker },
     ReleasePart { attempt, worker, epoch },
     SetStage { attempt, worker, stage },
+    RecordExpiry { attempt, worker },
     RecordDeletion { attempt, worker },
     DropRunLease { attempt, worker },
     RecordWarning { attempt, worker, text },
@@ -124,4 +127,7 @@ message!(RegisterWorker <=> command::RegisterWorker in "register_worker." {
 });
 convert!(Topology, String, |topology| topology.to_string(), |text, field| {
     text.parse().or(invalid(field, "not a valid GPU topology"))
+});
+convert!(WriteKey, String, |key| key.to_string(), |text, field| {
+    text.parse().or_else(|problem| invalid(field, problem))
 });

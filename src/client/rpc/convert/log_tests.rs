@@ -4,7 +4,7 @@ mod samples;
 
 use std::{fs, path::PathBuf};
 
-use self::samples::{name_of, samples};
+use self::samples::samples;
 use super::{decode_batch, encode_commands, join_commands};
 use crate::rpc::convert::Malformed;
 use drigs_core::model::Timestamp;
@@ -36,7 +36,7 @@ fn every_command_has_a_sample() {
     let mut kinds = named;
     kinds.sort_unstable();
     kinds.dedup();
-    assert_eq!(kinds.len(), 51, "a new command needs a sample, and a golden file");
+    assert_eq!(kinds.len(), 54, "a new command needs a sample, and a golden file");
 }
 
 /// Also brings every field of a job spec into the recorded logs of `tests/releases`.
@@ -95,4 +95,63 @@ fn unknown_commands_are_rejected() {
 fn golden_file(name: &str) -> PathBuf {
     let dir = test_support::root().join("src/client/rpc/convert/golden");
     dir.join(format!("{name}.bin"))
+}
+
+fn name_of(command: &Command) -> &'static str {
+    match command {
+        Command::SubmitJob(_) => "submit_job",
+        Command::SubmitJobWithFiles { .. } => "submit_stored_files",
+        Command::SetRenewers { .. } => "set_renewers",
+        Command::RecordSilence { .. } => "record_silence",
+        Command::SetCapabilities { .. } => "set_capabilities",
+        Command::ChangeBlobs(_) => "change_blobs",
+        Command::ChangeSecrets(_) => "change_secrets",
+        Command::ChangeNotifications(_) => "change_notifications",
+        Command::CancelTasks { .. } => "cancel_tasks",
+        Command::CancelInStates { .. } => "cancel_in_states",
+        Command::HoldJob { .. } => "hold_job",
+        Command::ReleaseJob { .. } => "release_job",
+        Command::RequeueTasks { .. } => "requeue_tasks",
+        Command::SetPriority { .. } => "set_priority",
+        Command::UpdateJob { .. } => "update_job",
+        Command::RequeueInStates { .. } => "requeue_in_states",
+        Command::ChangeDatasets(_) => "change_datasets",
+        Command::ChangeLab(_) => "change_lab",
+        Command::RemoveUser { .. } => "remove_user",
+        Command::EndDataWait { .. } => "end_data_wait",
+        Command::SetAsleep { .. } => "set_asleep",
+        Command::StopAsleep { .. } => "stop_asleep",
+        Command::DeleteQueue { .. } => "delete_queue",
+        Command::Keyed { .. } => "keyed",
+        Command::SetTimeBack { .. } => "set_time_back",
+        Command::Once { .. } => "once",
+        Command::RegisterWorker(_) => "register_worker",
+        Command::StartPart { .. } => "start_part",
+        Command::EndPart { .. } => "end_part",
+        Command::UpdateGpus { .. } => "update_gpus",
+        Command::PlaceTask(_) => "place_task",
+        Command::SilenceWorker { .. } => "silence_worker",
+        Command::ReconnectWorker { .. } => "reconnect_worker",
+        Command::ReleasePart { .. } => "release_part",
+        Command::SetStage { .. } => "set_stage",
+        Command::RecordExpiry { .. } => "record_expiry",
+        Command::RecordDeletion { .. } => "record_deletion",
+        Command::DropRunLease { .. } => "drop_run_lease",
+        Command::RecordWarning { .. } => "record_warning",
+        Command::GiveUpAttempt { .. } => "give_up_attempt",
+        Command::ReinstateAttempt { .. } => "reinstate_attempt",
+        Command::RecallAttempt { .. } => "recall_attempt",
+        Command::VacateWorker { .. } => "vacate_worker",
+        Command::PreemptAttempt { .. } => "preempt_attempt",
+        Command::ChangeRules(_) => "change_rules",
+        Command::ChangeTokens(_) => "change_tokens",
+        Command::RetireJobs { .. } => "retire_jobs",
+        Command::DrainWorker { .. } => "drain_worker",
+        Command::ResumeWorker { .. } => "resume_worker",
+        Command::ForgetWorker { .. } => "forget_worker",
+        Command::PutQueue { .. } => "put_queue",
+        Command::BeginGeneration { .. } => "begin_generation",
+        Command::SettleWorker { .. } => "settle_worker",
+        Command::RaiseFeatureLevel { .. } => "raise_feature_level",
+    }
 }

@@ -12,6 +12,9 @@ use drigs_core::model::{
     Millis, Notice, Pull, Request, Retry, RetryCause, Stop,
 };
 
+convert!(JobSpec, Box<proto::JobSpec>, |spec| Box::new(spec.to_proto()), |spec, field| {
+    JobSpec::from_proto(*spec, field)
+});
 message!(JobSpec <=> JobSpec {
     command where is_set,
     name, queue, priority, request, layout, backend, env, working_dir, container, distribution,

@@ -11,7 +11,7 @@ use tonic::{
 };
 
 use super::{gate::credentials_of, hub::api_error};
-use crate::api::{ApiError, Call, CallKind, ErrorKind, Method};
+use crate::api::{ApiError, Call, CallKind, ErrorKind, Method, write_key};
 use crate::rpc::{
     admit::Admit,
     codec::{API_SERVICE, RawCodec},
@@ -68,13 +68,14 @@ impl ApiService {
         let admission = if is_forwarded { &self.forwarded } else { &self.clients };
         let caller = credentials_of(&request);
         let api = admission.admit_peer(caller.token.as_deref(), caller.peer).await?;
+        let key = write_key::of_headers(request.headers())?;
         let is_allowed = api.allows(method.role(), ANY_ACTION).is_ok();
         let call =
             read_call(method, request, if is_allowed { MESSAGE_LIMIT } else { DENIED_LIMIT }).await;
         if call.is_err() {
             api.authorize(method.role(), ANY_ACTION, method.name())?;
         }
-        let reply = api.dispatch(call?).await?;
+        let reply = write_key::scope(key, api.dispatch(call?)).await?;
         let permit = (method.kind() == CallKind::Stream).then_some(permit);
         let frames = encode_reply(reply).map(move |frame| {
             let _held_while_streaming = &permit;

@@ -3,7 +3,9 @@
 use std::ops::Bound;
 
 use crate::calls::replica::Replica;
-use drigs_client::api::{ApiError, BlobFilter, BlobPage, BlobView, MAX_PAGE_SIZE, StorageUsage};
+use drigs_client::api::{
+    ApiError, BlobFilter, BlobPage, BlobView, ErrorKind, MAX_PAGE_SIZE, StorageUsage,
+};
 use drigs_core::model::{BlobChange, BlobKey, BlobKind, Collect as _, JobId, UserName};
 use drigs_core::state::{Command, Rejection, State};
 
@@ -32,10 +34,20 @@ pub fn list(state: &State, filter: &BlobFilter) -> Result<BlobPage, ApiError> {
 /// Deletes the data that a job has uploaded. A large job array takes several Raft commands, because each deletes a limited number
 /// of uploads.
 pub async fn delete(replica: &Replica, job: JobId, kind: Option<BlobKind>) -> Result<(), ApiError> {
+    let count = || replica.raft.read(|state| state.blobs_of(job, kind).count());
     loop {
+        let before = count();
         replica.propose(Command::ChangeBlobs(BlobChange::Delete { job, kind })).await?;
-        if replica.raft.read(|state| state.blobs_of(job, kind).next().is_none()) {
-            return Ok(());
+        match count() {
+            0 => return Ok(()),
+            left if left < before => {}
+            // The call is a repeat, and must not delete what the job has stored since.
+            _ => {
+                let message = format!(
+                    "the deletion was interrupted, and job {job} still has data; run the command again"
+                );
+                return Err(ApiError::new(ErrorKind::Conflict, message));
+            }
         }
     }
 }

@@ -222,7 +222,9 @@ impl Changes {
         check_user(by.as_str()).map_err(invalid)?;
         self.replica.read_barrier().await?;
         self.replica.raft.read(|state| {
-            jobs.retain(|id| state.jobs.get(id).is_some_and(|job| job.user == owner))
+            jobs.retain(|id| {
+                state.jobs.get(id).is_some_and(|job| job.user == owner && !job.is_finished())
+            })
         });
         if jobs.is_empty() {
             return Ok(jobs);

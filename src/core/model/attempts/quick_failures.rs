@@ -37,6 +37,10 @@ impl QuickFailures {
         current.map(|(id, it)| (*id, it.avoided_until))
     }
 
+    pub(crate) fn times_mut(&mut self) -> impl Iterator<Item = &mut Timestamp> {
+        self.0.values_mut().map(|it| &mut it.avoided_until)
+    }
+
     pub(crate) fn has_streak(&self, worker: WorkerId) -> bool {
         self.0.get(&worker).is_some_and(|it| it.streak > 0)
     }

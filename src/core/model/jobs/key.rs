@@ -44,6 +44,19 @@ impl IdempotencyKey {
         }
     }
 
+    /// Returns a key that is scoped to no user.
+    pub(crate) fn internal(kind: &str, id: Uuid) -> Self {
+        IdempotencyKey(Repr::Text(format!("\n{kind} {id}").into()))
+    }
+
+    /// Whether a program generated the key at random. A user may reuse any other key, such as `nightly`, once it has expired.
+    pub(crate) fn is_random(&self) -> bool {
+        match &self.0 {
+            Repr::Uuid(uuid) => Uuid::from_bytes_ref(uuid).get_version_num() == 4,
+            Repr::Text(text) => text.starts_with('\n'),
+        }
+    }
+
     fn text<'a>(&'a self, buffer: &'a mut Buffer) -> &'a str {
         match &self.0 {
             Repr::Uuid(uuid) => Uuid::from_bytes_ref(uuid).hyphenated().encode_lower(buffer),

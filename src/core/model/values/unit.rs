@@ -44,6 +44,13 @@ pub struct ParseUnitError {
 }
 
 impl Timestamp {
+    /// Returns the time that is `length` earlier, or zero.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn before(self, length: Millis) -> Timestamp {
+        Timestamp(self.0.saturating_sub(length.0))
+    }
+
     /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     pub fn since(self, earlier: Timestamp) -> Millis {
         Millis(self.0.saturating_sub(earlier.0))

@@ -21,6 +21,7 @@ const GC_EPOCHS_SKIPPED: u64 = 1 << 20;
 
 impl State {
     pub(super) fn begin_generation(&mut self, adopted: Option<String>) -> Outcome {
+        self.begin_lineage();
         let now = self.counters.now;
         let workers: Vec<(WorkerId, Worker)> =
             self.workers.iter().map(|(id, worker)| (*id, worker.clone())).collect();
@@ -48,8 +49,7 @@ impl State {
         }
         if counters.feature_level >= REMOTE_LEVEL {
             counters.gc_epoch += GC_EPOCHS_SKIPPED;
-            counters.retention_restarted_at =
-                crate::model::Timestamp(now.0 - counters.retention_lag.0);
+            counters.retention_restarted_at = counters.log_time().before(counters.retention_lag);
         }
         counters.jobs_submitted = next;
         counters.adopted_cluster = adopted.or(counters.adopted_cluster.take());

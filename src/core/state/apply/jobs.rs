@@ -17,7 +17,7 @@ use crate::model::{
     QueueName, StateSet, StopReason, Task, TaskId, TaskState, TaskStatus, UserName,
 };
 use crate::state::{
-    Command, Conflict, Digest, Event, KeyUse, Outcome, Rejection, State, SubmitJob, Target, Touched,
+    Command, Conflict, Digest, Event, Outcome, Rejection, State, SubmitJob, Target, Touched,
 };
 
 /// First [feature level](crate::level) that refuses to requeue a task while it is being cancelled. Earlier levels silently ignore
@@ -52,7 +52,7 @@ impl State {
         let id = JobId(self.counters.jobs_submitted + 1);
         self.counters.jobs_submitted += spec.reserved_ids();
         self.counters.task_numbers += spec.reserved_ids() - 1;
-        self.put_key(own_key, KeyUse { job: id, at: now, digest });
+        self.put_key(own_key, id, digest);
         spec.time_limit = self.time_limit_in_queue(&spec);
         self.pin_versions(&mut spec, &user);
         if let Some(paths) = left_out.filter(|it| !it.is_empty()) {
@@ -101,8 +101,7 @@ impl State {
             };
         }
         let events = self.apply(command)?;
-        let at = self.now();
-        self.put_key(key, KeyUse { job, at, digest });
+        self.put_key(key, job, digest);
         Ok(events)
     }
 

@@ -21,6 +21,7 @@ mod rules;
 mod secrets;
 mod sleep;
 mod stages;
+mod time;
 mod tokens;
 mod update;
 mod users;
@@ -28,13 +29,14 @@ mod vram;
 mod workers;
 
 pub use self::{attempts::MAX_PREFETCHED, keys::MAX_KEYS_IN_MEMORY, users::MAX_UNFINISHED_JOBS};
+use crate::level::CLOCK_RESET_LEVEL;
 use crate::model::{Job, JobId, StateSet, Task, TaskId, TaskStatus, Timestamp, Worker, WorkerId};
 use crate::state::{Batch, Command, Outcome, Rejection, State, Touched};
 
 impl State {
     /// Applies one committed log entry: every replica calls this with the same batches in the same order.
     pub fn apply_batch(&mut self, batch: Batch) -> Vec<Outcome> {
-        self.advance(batch.at);
+        self.advance(batch.at.before(self.counters.time_shifts.set_back));
         let outcomes = batch.commands.into_iter().map(|it| self.apply_and_emit(it)).collect();
         self.archive_keys();
         outcomes
@@ -43,6 +45,9 @@ impl State {
     /// Advances the state's clock monotonically and expires old idempotency keys.
     pub fn advance(&mut self, at: Timestamp) {
         self.counters.retention_lag = self.retention_lag(at);
+        if self.counters.feature_level >= CLOCK_RESET_LEVEL {
+            self.counters.time_shifts.record(self.counters.now, at);
+        }
         self.counters.now = self.counters.now.max(at);
         self.expire_keys();
     }
@@ -52,7 +57,12 @@ impl State {
     /// # Errors
     /// The command is invalid in the current state. It changes nothing, and every replica rejects it in the same way.
     pub fn apply(&mut self, command: Command) -> Outcome {
+        let is_write = command.is_user_write();
+        let jobs_before = command.is_submission().then_some(self.counters.jobs_submitted);
         let mut events = self.dispatch(command)?;
+        if is_write && jobs_before != Some(self.counters.jobs_submitted) {
+            self.record_user_write();
+        }
         self.resolve_conditions(&mut events);
         Ok(events)
     }
@@ -73,6 +83,8 @@ impl State {
             Command::DeleteQueue { name } => self.delete_queue(name),
             Command::SetPriority { job, priority } => self.set_priority(job, priority),
             Command::Once { key, job, command } => self.apply_once(key, job, *command),
+            Command::Keyed { key, commands } => self.apply_keyed(key, commands, Self::apply),
+            Command::SetTimeBack { to } => self.set_time_back(to),
             Command::RegisterWorker(registration) => self.register_worker(registration),
             Command::SetCapabilities { worker, epoch, capabilities } => {
                 self.set_capabilities(worker, epoch, capabilities)
@@ -87,6 +99,7 @@ impl State {
                 self.release_part(attempt, worker, epoch)
             }
             Command::SetStage { attempt, worker, stage } => self.set_stage(attempt, worker, stage),
+            Command::RecordExpiry { .. } => Ok(Vec::new()),
             Command::RecordDeletion { attempt, worker } => self.record_deletion(attempt, worker),
             Command::UpdateGpus { worker, epoch, gpus } => self.update_gpus(worker, epoch, gpus),
             Command::PlaceTask(placement) => self.place_task(placement),
@@ -115,7 +128,7 @@ impl State {
             Command::ChangeSecrets(change) => self.change_secrets(change),
             Command::ChangeDatasets(change) => self.change_datasets(change),
             Command::ChangeLab(change) => self.change_lab(change),
-            Command::RemoveUser { user } => self.remove_user(user),
+            Command::RemoveUser { user } => self.remove_user_for_good(user),
             Command::EndDataWait { job } => self.end_data_wait(job),
             Command::SetAsleep { job, tasks, asleep } => self.set_asleep(job, &tasks, asleep),
             Command::StopAsleep { attempt } => self.stop_asleep(attempt),

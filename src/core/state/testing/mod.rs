@@ -115,7 +115,7 @@ impl World {
 
     /// Applies the command to both replicas, and checks that they agree and that the invariants hold.
     pub fn apply(&mut self, command: Command) -> Outcome {
-        self.recorder.record(self.now, &command);
+        self.recorder.record(self.now + self.state.counters.time_shifts.set_back, &command);
         let before = self.state.clone();
         let may_overload =
             matches!(command, Command::RegisterWorker(_) | Command::UpdateGpus { .. });
@@ -124,6 +124,7 @@ impl World {
         if outcome.is_err() {
             assert!(self.state == before, "a rejected command changed the state: {command:?}");
         }
+        self.now = self.now.before(before.counters.now.since(self.state.counters.now));
         if !may_overload {
             check_nothing_is_overloaded(&before, &self.state);
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use uuid::Uuid;
 
+use drigs_core::model::revocations::{Revocation, Revocations};
 use drigs_core::model::{
     Array, AttemptId, AttemptStage, Backend, BlobChange, BlobCommit, BlobHash, BlobKind, Bytes,
     Capabilities, Checkpoint, ComputeCapability, Container, Dependency, DependencyKind,
@@ -104,6 +105,15 @@ pub(super) fn samples() -> Vec<(&'static str, Command)> {
         ("give_up_attempt", Command::GiveUpAttempt { attempt, worker }),
         ("release_part", Command::ReleasePart { attempt, worker, epoch }),
         ("set_stage", Command::SetStage { attempt, worker, stage: AttemptStage::Setup }),
+        (
+            "keyed",
+            Command::Keyed {
+                key: format!("{0} {0} 7", uuid::Uuid::max()).parse().unwrap(),
+                commands: vec![Command::ResumeWorker { worker }],
+            },
+        ),
+        ("set_time_back", Command::SetTimeBack { to: Timestamp(1_700_000_000_123) }),
+        ("record_expiry", Command::RecordExpiry { attempt, worker }),
         ("record_deletion", Command::RecordDeletion { attempt, worker }),
         ("drop_run_lease", Command::DropRunLease { attempt, worker }),
         ("record_warning", Command::RecordWarning { attempt, worker, text: "no venv".into() }),
@@ -394,62 +404,6 @@ fn model_spec() -> JobSpec {
     spec
 }
 
-pub(super) fn name_of(command: &Command) -> &'static str {
-    match command {
-        Command::SubmitJob(_) => "submit_job",
-        Command::SubmitJobWithFiles { .. } => "submit_stored_files",
-        Command::SetRenewers { .. } => "set_renewers",
-        Command::RecordSilence { .. } => "record_silence",
-        Command::SetCapabilities { .. } => "set_capabilities",
-        Command::ChangeBlobs(_) => "change_blobs",
-        Command::ChangeSecrets(_) => "change_secrets",
-        Command::ChangeNotifications(_) => "change_notifications",
-        Command::CancelTasks { .. } => "cancel_tasks",
-        Command::CancelInStates { .. } => "cancel_in_states",
-        Command::HoldJob { .. } => "hold_job",
-        Command::ReleaseJob { .. } => "release_job",
-        Command::RequeueTasks { .. } => "requeue_tasks",
-        Command::SetPriority { .. } => "set_priority",
-        Command::UpdateJob { .. } => "update_job",
-        Command::RequeueInStates { .. } => "requeue_in_states",
-        Command::ChangeDatasets(_) => "change_datasets",
-        Command::ChangeLab(_) => "change_lab",
-        Command::RemoveUser { .. } => "remove_user",
-        Command::EndDataWait { .. } => "end_data_wait",
-        Command::SetAsleep { .. } => "set_asleep",
-        Command::StopAsleep { .. } => "stop_asleep",
-        Command::DeleteQueue { .. } => "delete_queue",
-        Command::Once { .. } => "once",
-        Command::RegisterWorker(_) => "register_worker",
-        Command::StartPart { .. } => "start_part",
-        Command::EndPart { .. } => "end_part",
-        Command::UpdateGpus { .. } => "update_gpus",
-        Command::PlaceTask(_) => "place_task",
-        Command::SilenceWorker { .. } => "silence_worker",
-        Command::ReconnectWorker { .. } => "reconnect_worker",
-        Command::ReleasePart { .. } => "release_part",
-        Command::SetStage { .. } => "set_stage",
-        Command::RecordDeletion { .. } => "record_deletion",
-        Command::DropRunLease { .. } => "drop_run_lease",
-        Command::RecordWarning { .. } => "record_warning",
-        Command::GiveUpAttempt { .. } => "give_up_attempt",
-        Command::ReinstateAttempt { .. } => "reinstate_attempt",
-        Command::RecallAttempt { .. } => "recall_attempt",
-        Command::VacateWorker { .. } => "vacate_worker",
-        Command::PreemptAttempt { .. } => "preempt_attempt",
-        Command::ChangeRules(_) => "change_rules",
-        Command::ChangeTokens(_) => "change_tokens",
-        Command::RetireJobs { .. } => "retire_jobs",
-        Command::DrainWorker { .. } => "drain_worker",
-        Command::ResumeWorker { .. } => "resume_worker",
-        Command::ForgetWorker { .. } => "forget_worker",
-        Command::PutQueue { .. } => "put_queue",
-        Command::BeginGeneration { .. } => "begin_generation",
-        Command::SettleWorker { .. } => "settle_worker",
-        Command::RaiseFeatureLevel { .. } => "raise_feature_level",
-    }
-}
-
 fn project_samples(
     attempt: AttemptId,
     worker: WorkerId,
@@ -534,6 +488,28 @@ fn lab_samples() -> [(&'static str, drigs_core::model::LabChange); 5] {
     let problems = vec![crate::rpc::samples::problem()];
     [
         ("change_lab_put_machine", LabChange::PutMachine { machine, record }),
+        (
+            "change_lab_supersede",
+            LabChange::Supersede {
+                earlier: [("a".into(), 3)].into(),
+                replaces: [("b".into(), 5)].into(),
+            },
+        ),
+        ("change_lab_distrust_times", LabChange::DistrustTimes),
+        (
+            "change_lab_revoke",
+            LabChange::Revoke(Revocations {
+                list: vec![Revocation {
+                    at: since,
+                    token: 7,
+                    user: Some("ada".into()),
+                    removal: Some(drigs_core::model::Removal {
+                        at: since,
+                        last_worker: WorkerId(2),
+                    }),
+                }],
+            }),
+        ),
         ("change_lab_delete_machine", LabChange::PutMachine { machine, record: None }),
         (
             "change_lab_program",
