@@ -31,6 +31,10 @@ pub const VOTER_LOSS: &str = "voter-loss";
 pub const STATUS_LAG: Micros = 20_000_000;
 /// Time from the loss of a voter in which a job must run and its artifact be read.
 pub const TRIAL_DEADLINE: Micros = 90_000_000;
+/// The `kind` in the `run.json` of a lab from `chaos lab --machines`.
+pub const SMALL_LAB: &str = "small-lab";
+/// The seconds by which the cluster's time may differ from the right time after a fault.
+pub const MAX_CLOCK_ERROR: i64 = 60;
 
 /// The contents of [`LABS_FILE`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -67,8 +71,23 @@ pub enum HistoryEvent {
     Status { fault: u64, asked: Micros, line: String },
     /// The result of the job with an artifact that was submitted during the [`VOTER_LOSS`] `fault`.
     Trial { fault: u64, job: Option<u64>, read: BlobRead },
+    /// What a small lab stored or returned.
+    Data(DataEvent),
     /// All faults are healed. Liveness deadlines count from this event.
     AllHealed,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "data", rename_all = "snake_case")]
+pub enum DataEvent {
+    /// The lab has acknowledged that `item` has this value.
+    Stored { item: String, value: String },
+    /// The value of `item` after a fault, or the error of the last try to read it.
+    Read { item: String, found: Result<String, String> },
+    /// A late copy of the API call `write` was answered, and these objects came or went meanwhile.
+    LateCopy { write: String, changes: Vec<String> },
+    /// The seconds by which the cluster's time was ahead, once it was right or the time for that was up.
+    Time { ahead: i64 },
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

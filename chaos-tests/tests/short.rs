@@ -64,6 +64,7 @@ fn short_run_writes_a_complete_record() {
             | HistoryEvent::Health { .. }
             | HistoryEvent::Status { .. }
             | HistoryEvent::Trial { .. }
+            | HistoryEvent::Data(_)
             | HistoryEvent::AllHealed => {}
         }
     }

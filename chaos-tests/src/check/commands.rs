@@ -50,6 +50,10 @@ pub enum Command {
         key: String,
         command: Box<Command>,
     },
+    Keyed {
+        key: WriteKey,
+        commands: Vec<Command>,
+    },
     RegisterWorker {
         uuid: String,
         name: String,
@@ -130,10 +134,25 @@ pub enum Command {
     ChangeBlobs(Value),
 }
 
+#[derive(Clone, Debug, Deserialize)]
+pub struct WriteKey {
+    pub id: String,
+    pub client: String,
+    pub number: u64,
+}
+
 impl Command {
-    /// Returns the command without its idempotency wrapper.
-    pub fn inner(&self) -> &Command {
+    /// Returns the command without its write key. The recorded calls have one command each.
+    pub fn unkeyed(&self) -> &Command {
         match self {
+            Command::Keyed { commands, .. } if commands.len() == 1 => &commands[0],
+            command => command,
+        }
+    }
+
+    /// Returns the command without its idempotency wrappers.
+    pub fn inner(&self) -> &Command {
+        match self.unkeyed() {
             Command::Once { command, .. } => command.inner(),
             command => command,
         }

@@ -6,13 +6,22 @@ use super::{
     facts::{Facts, Minimums, Violation},
     record::{Injection, Run},
 };
-use crate::history::{Answer, HistoryEvent, Op, WITH_CGROUPS, WITHOUT_CGROUPS};
+use crate::history::{Answer, DataEvent, HistoryEvent, Op, WITH_CGROUPS, WITHOUT_CGROUPS};
 
 const NAME: &str = "coverage";
 const WORKER_KINDS: [&str; 2] = [WITH_CGROUPS, WITHOUT_CGROUPS];
 
 pub fn check(facts: &Facts, minimum: &Minimums) -> Vec<Violation> {
     let mut violations = ops(&counts(facts.run), minimum);
+    if facts.run.witnesses.is_empty() {
+        violations.push(Violation::new(NAME, "no job ran"));
+    }
+    violations.extend(faults(facts, minimum));
+    violations
+}
+
+pub fn faults(facts: &Facts, _: &Minimums) -> Vec<Violation> {
+    let mut violations = Vec::new();
     let mut observed: BTreeMap<&str, bool> = BTreeMap::new();
     for injection in &facts.injections {
         *observed.entry(&injection.nemesis).or_default() |= injection.is_observed();
@@ -54,9 +63,6 @@ pub fn check(facts: &Facts, minimum: &Minimums) -> Vec<Violation> {
                 format!("fault {fault} was observed or healed but never injected"),
             ));
         }
-    }
-    if facts.run.witnesses.is_empty() {
-        violations.push(Violation::new(NAME, "no job ran"));
     }
     let targets_leader = observed
         .keys()
@@ -125,6 +131,14 @@ pub fn counts(run: &Run) -> BTreeMap<&'static str, u64> {
             Op::Read { .. } if *answer == Answer::Missing => continue,
             Op::Read { stale: true, .. } => "stale read",
             Op::Read { stale: false, .. } => "read",
+        };
+        *counts.entry(name).or_default() += 1;
+    }
+    for record in &run.history {
+        let name = match record.what {
+            HistoryEvent::Data(DataEvent::Read { found: Ok(_), .. }) => "read of kept data",
+            HistoryEvent::Data(DataEvent::LateCopy { .. }) => "late copy",
+            _ => continue,
         };
         *counts.entry(name).or_default() += 1;
     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fs, path::Path};
 
 use anyhow::Context as _;
 
-use super::{CHECKERS, Minimums, Run, Violation, check_all, coverage, report};
+use super::{Minimums, Run, Violation, check_all, checkers, coverage, report};
 use crate::history::{HistoryEvent, LABS_FILE, Labs};
 
 /// The minimums apply to the sum of all labs.
@@ -19,7 +19,7 @@ pub fn check(dir: &Path, minimums: &Minimums) -> anyhow::Result<bool> {
         serde_json::from_slice(&fs::read(dir.join(LABS_FILE))?).context(LABS_FILE)?;
     let mut violations: Vec<Violation> = Vec::new();
     let (mut calls, mut faults) = (BTreeMap::new(), BTreeMap::<String, u64>::new());
-    let (mut unfinished, mut trials) = (0, 0);
+    let (mut unfinished, mut trials, mut are_small) = (0, 0, false);
     for name in &records {
         let dir = dir.join(name);
         let run = match Run::load(&dir) {
@@ -30,6 +30,7 @@ pub fn check(dir: &Path, minimums: &Minimums) -> anyhow::Result<bool> {
                 continue;
             }
         };
+        are_small = run.is_small_lab();
         let found = check_all(&run, &NO_MINIMUMS);
         if !found.is_empty() {
             let text = report(&run, &dir, &found);
@@ -46,7 +47,7 @@ pub fn check(dir: &Path, minimums: &Minimums) -> anyhow::Result<bool> {
         trials +=
             run.history.iter().filter(|it| matches!(it.what, HistoryEvent::Trial { .. })).count();
     }
-    for violation in coverage::ops(&calls, minimums) {
+    for violation in coverage::ops(&calls, if are_small { &NO_MINIMUMS } else { minimums }) {
         println!("All labs together: {}", violation.message);
         violations.push(violation);
     }
@@ -57,8 +58,10 @@ pub fn check(dir: &Path, minimums: &Minimums) -> anyhow::Result<bool> {
         list(&calls)
     );
     println!("{} faults observed: {}", faults.values().sum::<u64>(), list(&faults));
-    println!("{trials} claims of `drigs status` tried");
-    for (name, _) in CHECKERS {
+    if !are_small {
+        println!("{trials} claims of `drigs status` tried");
+    }
+    for (name, _) in checkers(are_small).iter().copied() {
         match violations.iter().filter(|it| it.checker == name).count() {
             0 => println!("{name:13} holds"),
             count => println!("{name:13} FAILED: {count} violations"),

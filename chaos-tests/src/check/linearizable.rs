@@ -95,7 +95,7 @@ fn add_repeated<'a>(facts: &'a Facts, by_job: &mut BTreeMap<u64, Vec<Event<'a>>>
     let mut commands: BTreeMap<(u64, &str), usize> = BTreeMap::new();
     let mut keys = BTreeSet::new();
     for command in facts.batches.values().flat_map(|batch| &batch.commands) {
-        if matches!(command, Command::Once { key, .. } if !keys.insert(key)) {
+        if matches!(command.unkeyed(), Command::Once { key, .. } if !keys.insert(key)) {
             continue;
         }
         let key = match command.inner() {

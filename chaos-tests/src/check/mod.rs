@@ -4,6 +4,7 @@ mod attempts;
 mod blobs;
 mod commands;
 mod coverage;
+mod data;
 mod facts;
 mod labs;
 mod linearizable;
@@ -61,6 +62,14 @@ const CHECKERS: [(&str, Checker); 14] = [
     ("liveness", liveness::check),
     ("coverage", coverage::check),
 ];
+/// A small lab has no clients and no witnesses, which the other checkers need.
+const SMALL_LAB_CHECKERS: [(&str, Checker); 5] = [
+    ("replicas", replicas::check),
+    ("kept data", data::kept),
+    ("late copies", data::late_copies),
+    ("cluster time", data::time),
+    ("coverage", coverage::faults),
+];
 const MAX_SHOWN: usize = 5;
 
 /// # Errors
@@ -78,7 +87,7 @@ pub fn run(args: &CheckArgs) -> anyhow::Result<ExitCode> {
 
 pub fn check_all(run: &Run, minimum: &Minimums) -> Vec<Violation> {
     let facts = Facts::new(run);
-    CHECKERS.iter().flat_map(|(_, check)| check(&facts, minimum)).collect()
+    checkers(run.is_small_lab()).iter().flat_map(|(_, check)| check(&facts, minimum)).collect()
 }
 
 pub fn report(run: &Run, dir: &Path, violations: &[Violation]) -> String {
@@ -87,7 +96,7 @@ pub fn report(run: &Run, dir: &Path, violations: &[Violation]) -> String {
     for line in coverage::by_kind_summary(run).into_iter().chain(attempts::resume_summary(run)) {
         let _ = writeln!(text, "{line}");
     }
-    for (name, _) in CHECKERS {
+    for (name, _) in checkers(run.is_small_lab()).iter().copied() {
         let found: Vec<&Violation> =
             violations.iter().filter(|violation| violation.checker == name).collect();
         if found.is_empty() {
@@ -113,4 +122,8 @@ pub fn report(run: &Run, dir: &Path, violations: &[Violation]) -> String {
         );
     }
     text
+}
+
+fn checkers(is_small_lab: bool) -> &'static [(&'static str, Checker)] {
+    if is_small_lab { &SMALL_LAB_CHECKERS } else { &CHECKERS }
 }

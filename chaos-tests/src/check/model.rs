@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 pub use super::commands::{AttemptId, Batch, Command, TaskId};
-use super::commands::{Gpu, Grant, Outcome, Slice, Target};
+use super::commands::{Gpu, Grant, Outcome, Slice, Target, WriteKey};
 
 /// A reason for stopping an attempt, in ascending precedence. A new reason replaces only a lower one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -101,6 +101,9 @@ pub struct Model {
     keys: BTreeMap<String, (u64, Value)>,
     /// Idempotency keys of the job actions already applied.
     done: BTreeSet<String>,
+    /// The ids of the writes already applied, and the number of each client's latest write.
+    writes: BTreeSet<String>,
+    latest_writes: BTreeMap<String, u64>,
     registered: u64,
     /// The id before that of the next job.
     last_job: u64,
@@ -170,6 +173,7 @@ impl Model {
                     self.done.insert(key.clone());
                 }
             }
+            Command::Keyed { key, commands } => self.write(key, commands)?,
             Command::RegisterWorker { uuid, name, epoch, cpus, memory, gpus } => {
                 let worker = Worker {
                     name: name.clone(),
@@ -245,6 +249,22 @@ impl Model {
             }
         }
         Ok(None)
+    }
+
+    /// A write without commands only supersedes its own copies and its client's earlier writes.
+    fn write(&mut self, key: &WriteKey, commands: &[Command]) -> Result<(), String> {
+        if self.writes.contains(&key.id) {
+            return Ok(());
+        }
+        if self.latest_writes.get(&key.client) >= Some(&key.number) {
+            return Err(String::from("the write is superseded"));
+        }
+        if let Some(result) = commands.iter().map(|it| self.apply_command(it)).reduce(Result::or) {
+            result?;
+            self.writes.insert(key.id.clone());
+        }
+        self.latest_writes.insert(key.client.clone(), key.number);
+        Ok(())
     }
 
     fn submit(&mut self, spec: &Value, user: &str, key: &str) -> Result<u64, String> {

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use super::model::{Batch, Command};
 use crate::history::{
     Committed, End, HistoryEvent, Micros, Node, Op, Outcome, POWER_OFF, Position, Record,
-    VOTER_LOSS, WitnessRecord,
+    SMALL_LAB, VOTER_LOSS, WitnessRecord,
 };
 
 /// The contents of a run's record files.
@@ -101,6 +101,7 @@ impl Run {
                 | HistoryEvent::Health { .. }
                 | HistoryEvent::Status { .. }
                 | HistoryEvent::Trial { .. }
+                | HistoryEvent::Data(_)
                 | HistoryEvent::AllHealed => {}
             }
         }
@@ -143,10 +144,15 @@ impl Run {
                 | HistoryEvent::Health { .. }
                 | HistoryEvent::Status { .. }
                 | HistoryEvent::Trial { .. }
+                | HistoryEvent::Data(_)
                 | HistoryEvent::AllHealed => {}
             }
         }
         injections.into_values().collect()
+    }
+
+    pub fn is_small_lab(&self) -> bool {
+        self.about["kind"] == SMALL_LAB
     }
 
     pub fn all_healed(&self) -> Option<Micros> {

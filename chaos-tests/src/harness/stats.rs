@@ -114,6 +114,7 @@ impl Stats {
             | HistoryEvent::Health { .. }
             | HistoryEvent::Status { .. }
             | HistoryEvent::Trial { .. }
+            | HistoryEvent::Data(_)
             | HistoryEvent::AllHealed => {}
         }
     }

@@ -8,10 +8,13 @@ use drigs_core::model::{
     LostAfter, MilliCpus, Millis, Queue, QueueName, Request, Retry, RetryCause, Stop, TaskId,
     Timestamp,
 };
-use drigs_core::state::{Command, Event, Outcome, SubmitJob, Target};
+use drigs_core::state::{Command, Event, Outcome, SubmitJob, Target, WriteKey};
+use uuid::Uuid;
 
-use super::cluster::Origin;
-use super::world::{MINUTE, SECOND, SimEvent, World};
+use super::cluster::{Origin, WALL};
+use super::planted::Plant;
+use super::time::TimeEvent;
+use super::world::{HOUR, MINUTE, SECOND, SimEvent, World};
 
 /// More tasks than any array but the big ones has.
 const MAX_ARRAY_PROGRESS: u32 = 256;
@@ -24,9 +27,17 @@ pub struct Clients {
 
 struct ClientRequest {
     command: Command,
+    client: usize,
     answered: bool,
     tries: u32,
     max_tries: u32,
+}
+
+impl Clients {
+    /// Returns the client that made the request with this number.
+    pub fn author(&self, request: u64) -> usize {
+        self.requests[request as usize].client
+    }
 }
 
 impl World {
@@ -46,8 +57,21 @@ impl World {
             _ if self.faults_stopped => u32::MAX,
             _ => 3,
         };
-        self.clients.requests.push(ClientRequest { command, answered: false, tries: 0, max_tries });
-        self.send_request(self.clients.requests.len() - 1);
+        let number = self.clients.requests.len();
+        // The requests that end a run are concurrent, and must not supersede each other.
+        let client = if self.faults_stopped { number } else { 0 };
+        if self.wall_clocks.is_some() && !self.faults_stopped {
+            let delay = self.rng.between(SECOND, 3 * MINUTE);
+            self.after(delay, SimEvent::Time(TimeEvent::LateCopy(number)));
+        }
+        self.clients.requests.push(ClientRequest {
+            command,
+            client,
+            answered: false,
+            tries: 0,
+            max_tries,
+        });
+        self.send_request(number);
     }
 
     /// Sends a request to a controller and schedules its retry.
@@ -71,9 +95,25 @@ impl World {
     pub fn deliver_request(&mut self, number: usize, controller: usize) {
         let it = &self.controllers[controller];
         if it.up && it.lead.as_ref().is_some_and(|lead| lead.ready) {
-            let command = self.clients.requests[number].command.clone();
+            let command = self.command_of(number);
             self.propose(controller, vec![command], Origin::Client(number));
         }
+    }
+
+    /// Returns a request's command, which has a write key in a run with late copies.
+    fn command_of(&mut self, request: usize) -> Command {
+        let ClientRequest { command, client, .. } = &self.clients.requests[request];
+        if self.wall_clocks.is_none() || command.is_submission() {
+            return command.clone();
+        }
+        let number = request as u64;
+        let ids = match self.plant {
+            Some(Plant::CopiesGetNewKeys) => [self.rng.next_u64(); 2],
+            Some(Plant::WritesAreNotOrdered) => [number; 2],
+            _ => [number, *client as u64],
+        };
+        let [id, client] = ids.map(|it| Uuid::from_u64_pair(0, it));
+        Command::Keyed { key: WriteKey { id, client, number }, commands: vec![command.clone()] }
     }
 
     pub fn answer(&mut self, number: usize, outcome: Outcome) {
@@ -171,7 +211,12 @@ impl World {
     pub fn submission(&mut self, spec: JobSpec, user: &str) -> Command {
         self.clients.submitted += 1;
         let name = format!("submission-{}", self.clients.submitted);
-        let key = name.as_str().into();
+        let key = match self.wall_clocks.is_some() && !self.has(Plant::KeysExpireInAJump) {
+            true => {
+                format!("00000000-0000-4000-8000-{:012}", self.clients.submitted).as_str().into()
+            }
+            false => name.as_str().into(),
+        };
         let spec = JobSpec { name, ..spec };
         Command::SubmitJob(Box::new(SubmitJob {
             spec,
@@ -202,7 +247,11 @@ impl World {
             true => Layout::Nodes(self.rng.between(2, 3).min(self.machines.len() as u64) as u32),
             false => Layout::Single,
         };
-        let now = self.oracle.truth.counters.now;
+        // A user does not know a wrong cluster time.
+        let now = match self.wall_clocks {
+            Some(clocks) => Timestamp(WALL - HOUR + self.now + clocks.shutdowns),
+            None => self.oracle.truth.counters.now,
+        };
         JobSpec {
             priority: self.rng.below(4) as u32,
             request,

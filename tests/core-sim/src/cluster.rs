@@ -7,7 +7,7 @@ use super::preparer::Preparer;
 use drigs_controller::leadership::reconcile::{self, Limits};
 use drigs_controller::workers::failover::{Fences, Renewals};
 use drigs_controller::workers::lease::Leases;
-use drigs_core::model::{AttemptId, LostAfter, Timestamp, WorkerId};
+use drigs_core::model::{AttemptId, LostAfter, Millis, Timestamp, WorkerId};
 use drigs_core::scheduler::{Planner, View};
 use drigs_core::state::{Batch, Command, Outcome, State};
 
@@ -76,6 +76,8 @@ pub struct Leadership {
     pub acknowledged_until: Option<Time>,
     /// Added to the wall clock, so that the leader's time is never earlier than the state's.
     clock_offset: u64,
+    /// The total by which the time had been set back when the leader set its clock.
+    pub set_back: Millis,
     deciding_since: Option<Time>,
     /// True time of each worker's latest report.
     pub last_report: BTreeMap<WorkerId, Time>,
@@ -91,7 +93,7 @@ pub struct Session {
     pub version: Option<u64>,
 }
 
-const WALL: u64 = 1_800_000_000_000;
+pub const WALL: u64 = 1_800_000_000_000;
 
 impl Controller {
     pub fn new(rng: &mut Rng) -> Self {
@@ -122,6 +124,14 @@ impl Controller {
         Timestamp(self.clock.read(now))
     }
 
+    /// Sets a leader's time to that of its wall clock, which is `wall_offset` ahead, or to the state's if that is later.
+    pub fn set_time(&mut self, now: Time, wall_offset: Time) {
+        let Some(lead) = &mut self.lead else { return };
+        let (wall, counters) = (self.clock.read(now) + self.wall_steps, &self.state.counters);
+        lead.clock_offset = counters.now.0.saturating_sub(wall).max(wall_offset);
+        lead.set_back = counters.time_shifts.set_back;
+    }
+
     pub fn time(&self, now: Time) -> Timestamp {
         let clock_offset = self.lead.as_ref().map_or(0, |lead| lead.clock_offset);
         Timestamp(self.clock.read(now) + clock_offset + self.wall_steps)
@@ -132,8 +142,8 @@ impl World {
     // Commits.
 
     pub fn propose(&mut self, by: usize, commands: Vec<Command>, origin: Origin) {
-        let at = self.controllers[by].time(self.now);
-        let Some(term) = self.controllers[by].lead.as_ref().map(|lead| lead.term) else { return };
+        let Some(lead) = &self.controllers[by].lead else { return };
+        let (term, at) = (lead.term, self.controllers[by].time(self.now) + lead.set_back);
         if self.log.leader != Some(by) || self.log.term != term {
             self.cover("proposal of a deposed leader");
             return;
@@ -390,7 +400,7 @@ impl World {
         let able = |it: &Controller| it.up && !it.isolated;
         let candidates: Vec<usize> = (0..self.controllers.len())
             .filter(|number| able(&self.controllers[*number]))
-            .filter(|number| Some(*number) != old)
+            .filter(|number| Some(*number) != old || self.controllers.len() == 1)
             .collect();
         let alive = self.controllers.iter().filter(|it| able(it)).count();
         if candidates.is_empty() || alive <= self.controllers.len() / 2 {
@@ -414,6 +424,7 @@ impl World {
             ready: false,
             acknowledged_until: None,
             clock_offset: 0,
+            set_back: Millis(0),
             deciding_since: None,
             last_report: BTreeMap::new(),
             ends_in_flight: BTreeSet::new(),
@@ -465,17 +476,16 @@ impl World {
 
     fn begin_to_lead(&mut self, number: usize) {
         let trusts_nobody = self.has(Plant::NewLeaderTrustsNoWorker);
-        let now = self.now;
+        let (now, wall_offset) = (self.now, self.wall_offset());
         let lease = self.lease_of(number);
         let it = &mut self.controllers[number];
         let Some(lead) = &mut it.lead else { return };
         if lead.ready {
             return;
         }
-        let (wall, seen) = (it.clock.read(now) + it.wall_steps, it.state.counters.now.0);
-        lead.clock_offset = seen.saturating_sub(wall);
         lead.ready = true;
         let term = lead.term;
+        it.set_time(now, wall_offset);
         let since = if trusts_nobody { Timestamp(0) } else { it.time(now) };
         let leases = Leases::take_over(lease, &it.state, since);
         it.lead.as_mut().expect("checked above").leases = leases;

@@ -350,7 +350,7 @@ impl World {
         let (Some(old), term) = (self.log.leader, self.log.term) else { return };
         let able = self.controllers.iter().filter(|it| it.up && !it.isolated).count();
         let it = &self.controllers[old];
-        if it.leads(term) && !it.isolated && able > self.controllers.len() / 2 {
+        if it.leads(term) && !it.isolated && able > (self.controllers.len() / 2).max(1) {
             self.elect();
             self.step_down(old, term);
         }
@@ -360,7 +360,7 @@ impl World {
     fn change_membership(&mut self, controller: u64) {
         let all = self.controllers.len();
         let voters = &mut self.failover.as_mut().expect("the run uses fast failover").voters;
-        if !voters.insert(controller) && voters.len() == all {
+        if !voters.insert(controller) && voters.len() == all && all > 1 {
             voters.remove(&controller);
         }
         self.cover("membership change");
@@ -373,7 +373,7 @@ impl World {
 
     /// Cuts the power of a machine, and of the controller on it, for several minutes.
     fn fail_host(&mut self, machine: usize) {
-        let hosts = self.failover.as_ref().map_or(0, |failover| failover.hosts);
+        let hosts = self.failover.as_ref().map_or(0, |it| it.hosts.min(self.controllers.len()));
         if self.machines[machine].up && machine < hosts {
             self.cover("controller's machine down");
             let downtime = self.rng.between(MINUTE, 4 * MINUTE);

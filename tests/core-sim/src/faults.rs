@@ -14,6 +14,9 @@ impl World {
         let pause = self.rng.between(SECOND, 40 * SECOND);
         self.after(pause, SimEvent::Fault);
         let machine = self.rng.below(self.machines.len() as u64) as usize;
+        if self.wall_clocks.is_some() && self.rng.one_in(3) {
+            return self.inject_time_fault(machine);
+        }
         if self.failover.is_some() && self.rng.one_in(3) {
             return self.inject_failover_fault(machine);
         }
@@ -74,7 +77,7 @@ impl World {
         }
     }
 
-    fn restart_machine(&mut self, number: usize) {
+    pub fn restart_machine(&mut self, number: usize) {
         if self.machines[number].up {
             self.cover("reboot");
             self.crash_machine(number);

@@ -24,6 +24,8 @@ mod rng;
 mod storage;
 mod store;
 mod sweep;
+mod time;
+mod time_tests;
 mod world;
 
 use std::ops::Range;

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use drigs_core::model::{
     AttemptId, Bytes, DependencyKind, EndReason, Ending, Epoch, IndexSet, JobId, JobSpec,
-    LostAfter, MilliCpus, Phase, StopReason, TaskId, TaskState, WorkerId,
+    LostAfter, MilliCpus, Phase, StopReason, TaskId, TaskState, Worker, WorkerId,
 };
 use drigs_core::state::{
-    Batch, Change, Changes, Command, Event, Outcome, State, SubmitJob, Target,
+    Batch, Change, Changes, Command, Conflict, Event, Outcome, State, SubmitJob, Target,
 };
 
 use super::machine::{EndKind, Process};
@@ -39,6 +39,8 @@ pub struct Oracle {
     acknowledged: BTreeMap<String, JobId>,
     /// Cancellations that are in the log.
     cancels: BTreeSet<Target>,
+    /// The numbers of the keyed writes that took effect, by client.
+    writes: BTreeMap<usize, BTreeSet<u64>>,
 }
 
 struct Execution {
@@ -130,20 +132,29 @@ impl World {
     /// Applies an entry to the oracle's own state and checks each command.
     pub fn observe(&mut self, batch: Batch) -> Vec<Outcome> {
         let time = self.oracle.truth.counters.now;
-        self.oracle.truth.advance(batch.at);
+        let set_back = self.oracle.truth.counters.time_shifts.set_back;
+        self.oracle.truth.advance(batch.at.before(set_back));
         assert!(self.oracle.truth.counters.now >= time, "time went backwards");
         self.oracle.truth.take_changes();
         batch.commands.into_iter().map(|command| self.observe_command(command)).collect()
     }
 
-    fn observe_command(&mut self, command: Command) -> Outcome {
+    fn observe_command(&mut self, proposed: Command) -> Outcome {
+        let (write, command) = match &proposed {
+            Command::Keyed { key, commands } => (Some(key.number), commands[0].clone()),
+            command => (None, command.clone()),
+        };
         let affected_parts = self.affected_parts(&command);
         let to_requeue = self.to_requeue(&command);
         let counters = self.oracle.truth.counters.clone();
-        let outcome = self.oracle.truth.apply(command.clone());
+        let outcome = self.oracle.truth.apply(proposed);
         let changes = self.oracle.truth.take_changes();
         self.oracle.truth.check_invariants();
+        if let Some(number) = write {
+            self.check_write(number, &outcome, !is_empty(&changes));
+        }
         match &outcome {
+            Ok(_) if write.is_some() && is_empty(&changes) => {}
             Ok(events) => {
                 check_rows_leave_once(&changes);
                 self.oracle.must_requeue.extend(to_requeue);
@@ -157,6 +168,40 @@ impl World {
             }
         }
         outcome
+    }
+
+    /// Asserts that a write takes effect once and in its client's order, and that no other write is dropped.
+    fn check_write(&mut self, number: u64, outcome: &Outcome, has_effect: bool) {
+        let done = self.oracle.writes.entry(self.clients.author(number)).or_default();
+        if has_effect {
+            assert!(done.insert(number), "write {number} takes effect twice");
+            assert!(
+                done.last() == Some(&number),
+                "write {number} takes effect after a later write"
+            );
+        } else if outcome.is_ok() {
+            assert!(done.contains(&number), "write {number} is acknowledged without any effect");
+            self.cover("repeated write");
+        } else if *outcome == Err(Conflict::Superseded.into()) {
+            assert!(done.last() > Some(&number), "write {number} is refused, but is the latest");
+            self.cover("superseded write");
+        }
+    }
+
+    fn cover_time_set_back(&mut self) {
+        self.cover("time set back");
+        let truth = &self.oracle.truth;
+        let silent = truth
+            .workers
+            .iter()
+            .filter(|(id, it)| !it.is_connected() && truth.attempts_on(**id).next().is_some());
+        let situation = |it: &Worker| match it.connection.silence.fenced.is_empty() {
+            true => "time set back during a silence",
+            false => "time set back after a fence",
+        };
+        Vec::from_iter(silent.map(|(_, it)| situation(it)))
+            .into_iter()
+            .for_each(|it| self.cover(it));
     }
 
     /// The live parts that this command may close, by attempt and machine.
@@ -271,6 +316,7 @@ impl World {
                     "{attempt} is released while it runs"
                 );
             }
+            Command::SetTimeBack { .. } => self.cover_time_set_back(),
             Command::RetireJobs { .. } => self.cover("retire"),
             Command::RecordSilence { silence, .. } if !silence.fenced.is_empty() => {
                 self.cover("fence recorded");
@@ -584,6 +630,7 @@ impl World {
     }
 
     pub fn check_final_state(&mut self) {
+        self.check_time_has_returned();
         for controller in 0..self.controllers.len() {
             self.catch_up(controller);
         }

@@ -72,6 +72,17 @@ pub enum Plant {
     /// The leader takes a setup for the command, whose time limit then seems to run.
     SetupsAreNotReported,
     FullDisksCountAsFailures,
+    // Faults around wrong clocks and late copies, which `time_tests` plants.
+    TimeStaysAhead,
+    /// The leader keeps its leases when its time goes back.
+    LeasesKeepTheWrongTime,
+    /// The voters forget their fences and renewals when the time goes back.
+    FencesGoWithTheWrongTime,
+    /// Submissions have keys of the kind that lasts a day by the date.
+    KeysExpireInAJump,
+    CopiesGetNewKeys,
+    /// Each write claims to be from a new client.
+    WritesAreNotOrdered,
 }
 
 impl Plant {

@@ -14,6 +14,7 @@ use super::messages::{Down, Up};
 use super::oracle::Oracle;
 use super::planted::Plant;
 use super::rng::Rng;
+use super::time::{TimeEvent, WallClocks};
 
 /// Milliseconds of true time since the start of the run.
 pub type Time = u64;
@@ -35,6 +36,8 @@ pub struct World {
     pub failover: Option<Failover>,
     /// See [`World::with_data`].
     pub has_data: bool,
+    /// See [`World::with_time_faults`].
+    pub wall_clocks: Option<WallClocks>,
     /// The shortest lease of any controller.
     pub lease: Lease,
     /// Whether controllers have different leases, as during a rolling restart that changes `--lease`.
@@ -91,6 +94,7 @@ pub enum SimEvent {
     FollowerFails(usize),
     Failover(FailoverEvent),
     Data(DataEvent),
+    Time(TimeEvent),
 }
 
 impl World {
@@ -109,6 +113,7 @@ impl World {
             keeps_submitting: false,
             failover: None,
             has_data: false,
+            wall_clocks: None,
             lease,
             leases_differ: seed.is_multiple_of(4),
             log: Log::default(),
@@ -193,6 +198,7 @@ impl World {
                 let downtime = self.rng.between(SECOND, 40 * SECOND);
                 self.stop_follower(controller, downtime);
             }
+            SimEvent::Time(event) => self.on_time_event(event),
             SimEvent::Data(event) => self.on_data_event(event),
             SimEvent::Failover(event) => self.on_failover_event(event),
         }

@@ -278,8 +278,8 @@ impl Disks {
         let (node, name) = below.split_once('/').unwrap_or((below, ""));
         let node = node.parse().ok()?;
         self.disks.contains_key(&node).then_some(())?;
-        // SQLite's shared-memory file is not persistent data.
-        if name.ends_with("-shm") {
+        // SQLite's shared-memory file is not persistent data. The model has no subdirectories, so the secrets' keys are always durable.
+        if name.ends_with("-shm") || name.starts_with("secret-keys") {
             return None;
         }
         let name = Some(name.to_owned()).filter(|name| !name.is_empty());
@@ -576,7 +576,7 @@ impl Disk {
         for entry in fs::read_dir(path)? {
             let location = entry?.path();
             let found = fs::symlink_metadata(&location)?;
-            if found.is_symlink() {
+            if !found.is_file() {
                 continue;
             }
             let bytes = fs::read(&location)?;
@@ -601,7 +601,10 @@ impl Disk {
 
 fn clear(path: &Path) -> io::Result<()> {
     for entry in fs::read_dir(path)? {
-        fs::remove_file(entry?.path())?;
+        let entry = entry?;
+        if !entry.file_type()?.is_dir() {
+            fs::remove_file(entry.path())?;
+        }
     }
     Ok(())
 }

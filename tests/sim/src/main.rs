@@ -4,6 +4,7 @@
 //! `simulation run 17 --story` prints the trace of seed 17; `simulation many 1 1000` runs a thousand seeds.
 
 mod clients;
+mod clocks;
 mod disk;
 mod grpc;
 mod interposed;
@@ -52,6 +53,8 @@ enum Command {
     Many(Seeds),
     /// Run seeds FIRST to LAST of the scenario for automatic roles
     Roles(Seeds),
+    /// Run seeds FIRST to LAST of the scenario for wrong clocks, long shutdowns and late copies
+    Clocks(Seeds),
     /// Check that some seed finds each planted bug
     Plants {
         /// Maximum number of seeds per bug
@@ -111,6 +114,7 @@ fn main() -> ExitCode {
         Command::Run { seed, scenario, plant, story } => runner::run(scenario, seed, plant, story),
         Command::Many(seeds) => seeds.run(Scenario::Faults),
         Command::Roles(seeds) => seeds.run(Scenario::Roles),
+        Command::Clocks(seeds) => seeds.run(Scenario::Clocks),
         Command::Plants { seeds, only } => runner::find_planted_bugs(seeds, &only),
         Command::Sweep(sweep) => sweep.run(),
         Command::SweepCase { call, harm, members, plant, story } => {

@@ -5,7 +5,7 @@ use std::{
     path::PathBuf,
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicI64, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -63,6 +63,7 @@ pub struct Node {
     start_instant: Instant,
     /// Clock rate relative to simulated time, in millionths.
     clock_rate: u64,
+    clock: Clock,
     shared: Arc<Mutex<Shared>>,
     stop: CancellationToken,
     /// Maximum extra latency of each disk operation, in microseconds.
@@ -92,6 +93,7 @@ pub struct StartParams {
     pub now: u64,
     /// Offset of the wall clock ahead of simulated time, in milliseconds.
     pub clock_offset: u64,
+    pub clock_error: Arc<AtomicI64>,
     pub clock_rate: u64,
     pub feature_level: u32,
     pub plant: Option<PlantedBug>,
@@ -114,7 +116,7 @@ impl Node {
         let clock = clock(&params, start_instant);
         runtime.spawn(run_controller(
             params,
-            clock,
+            clock.clone(),
             shared.clone(),
             stop.clone(),
             disk_latency.clone(),
@@ -124,6 +126,7 @@ impl Node {
             started_at: now,
             start_instant,
             clock_rate,
+            clock,
             shared,
             stop,
             disk_latency,
@@ -156,6 +159,11 @@ impl Node {
     pub fn inspect<T>(&self, inspect: impl FnOnce(&Raft) -> T) -> Option<T> {
         let _time = self.runtime.as_ref()?.enter();
         self.raft().map(|raft| inspect(&raft))
+    }
+
+    /// Returns this controller's reading of cluster time.
+    pub fn time(&self) -> Option<Timestamp> {
+        self.inspect(|_| self.clock.now())
     }
 
     /// Returns the reason if the process has exited by itself.
@@ -278,7 +286,14 @@ fn clock(params: &StartParams, start_instant: Instant) -> Clock {
             _ => base + age,
         })
     };
-    Clock::of(Arc::new(move || ahead + boot()), Arc::new(boot))
+    let error = params.clock_error.clone();
+    let error = move || error.load(Ordering::Relaxed);
+    let (at_start, current) = (error(), error.clone());
+    let jump = move || {
+        if plant == Some(PlantedBug::LeaseClockJumps) { current().abs_diff(at_start) } else { 0 }
+    };
+    let wall = move || Timestamp((ahead + boot()).0.saturating_add_signed(error()));
+    Clock::of(Arc::new(wall), Arc::new(move || Millis(boot().0 + jump())))
 }
 
 /// Returns a function that draws the duration of each blocking operation.

@@ -160,12 +160,28 @@ pub enum PlantedBug {
     CancelUnheard,
     /// The client cancels the wrong job (spur PR #474).
     CancelMisdirected,
+
+    // Bugs that the scenario `clocks` finds.
+    /// A controller ignores the keys of writes.
+    WriteKeysIgnored,
+    /// A controller keeps the wrong time after its clock was corrected (mobius-home/mobius #120).
+    WrongTimeKept,
+    /// Stored data expires by its date, also after a shutdown or a jump of the clock (netdata PR #4109).
+    DataExpiresByDate,
+    /// A login is deleted as soon as the time says that it has expired.
+    ExpiredLoginsDeleted,
+    /// The clock for leases jumps when the wall clock is corrected.
+    LeaseClockJumps,
 }
 
 impl PlantedBug {
     pub fn name(self) -> String {
         let value = self.to_possible_value().expect("clap skips no variant");
         value.get_name().to_owned()
+    }
+
+    pub fn needs_clock_faults(self) -> bool {
+        self >= PlantedBug::WriteKeysIgnored
     }
 
     pub fn skips_sync_of(self, file: &str) -> bool {

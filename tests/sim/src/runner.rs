@@ -16,6 +16,7 @@ use std::{
 use clap::ValueEnum;
 use rustix::time::{ClockId, clock_gettime};
 
+use crate::clocks;
 use crate::interposed;
 use crate::nemesis;
 use crate::planted::PlantedBug;
@@ -29,6 +30,8 @@ pub enum Scenario {
     Faults,
     /// The autopilot, with machines that join, fail and leave
     Roles,
+    /// One to three members under wrong clocks, long shutdowns and late copies of writes
+    Clocks,
 }
 
 impl Scenario {
@@ -37,6 +40,7 @@ impl Scenario {
         match self {
             Scenario::Faults => format!("run {seed}"),
             Scenario::Roles => format!("run {seed} --scenario roles"),
+            Scenario::Clocks => format!("run {seed} --scenario clocks"),
         }
     }
 }
@@ -49,11 +53,13 @@ pub fn run(scenario: Scenario, seed: u64, plant: Option<PlantedBug>, verbose: bo
     let mut world = match scenario {
         Scenario::Faults => World::new(seed, plant, verbose, &root),
         Scenario::Roles => World::for_roles(seed, plant, verbose, &root),
+        Scenario::Clocks => World::for_clocks(seed, plant, verbose, &root),
     };
-    let outcome = world.run(match scenario {
-        Scenario::Faults => nemesis::inject_faults,
-        Scenario::Roles => roles::inject_faults,
-    });
+    let outcome = match scenario {
+        Scenario::Faults => world.run(nemesis::inject_faults),
+        Scenario::Roles => world.run(roles::inject_faults),
+        Scenario::Clocks => clocks::run(&mut world),
+    };
     let mut event_counts = world.journal.event_counts();
     event_counts.extend(world.network.event_counts());
     event_counts.extend(interposed::with_disks(|disks| std::mem::take(&mut disks.event_counts)));
@@ -157,7 +163,7 @@ pub fn find_planted_bugs(seeds: u64, only: &[PlantedBug]) -> ExitCode {
 
 fn is_found(plant: PlantedBug, seeds: u64) -> bool {
     let range = SeedRange {
-        scenario: Scenario::Faults,
+        scenario: if plant.needs_clock_faults() { Scenario::Clocks } else { Scenario::Faults },
         first: 1,
         last: seeds,
         plant: Some(plant),

@@ -5,7 +5,7 @@ use std::{
     path::Path,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, AtomicU32, Ordering},
+        atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering},
     },
     time::Duration,
 };
@@ -59,6 +59,8 @@ pub struct Machine {
     pub starts: u64,
     /// Offset of the wall clock ahead of simulated time, in milliseconds.
     pub clock_offset: u64,
+    /// The milliseconds by which the wall clock is wrong, beyond its offset. A running controller sees a change.
+    pub clock_error: Arc<AtomicI64>,
     clock_rate: u64,
     pub state: ProcessState,
     /// Highest feature level that the installed version supports. Some machines start one level behind and upgrade on a restart.
@@ -112,16 +114,28 @@ impl World {
     pub fn for_roles(seed: u64, plant: Option<PlantedBug>, verbose: bool, root: &Path) -> World {
         let mut world = World::build(seed, Some(roles::HOSTS), plant, verbose, root);
         world.replace_after = Some(Duration::from_micros(roles::REPLACE_AFTER));
-        (world.step, world.clients.max_pause) = (25_000, 6_000);
-        world.settings.heartbeat *= 3;
-        world.settings.election_min *= 3;
-        world.settings.election_max *= 3;
+        world.slow_down();
         for (host, machine) in &mut world.machines {
             let peers = BTreeMap::from([(1, machine.address.clone())]);
             machine.controller = (*host == 1).then_some(Identity { id: 1, peers });
             machine.state = ProcessState::Down(NEVER);
         }
         world
+    }
+
+    /// Builds one to three controllers whose clocks agree. They start at the first step.
+    pub fn for_clocks(seed: u64, plant: Option<PlantedBug>, verbose: bool, root: &Path) -> World {
+        let mut world = World::build(seed, Some(seed % 3 + 1), plant, verbose, root);
+        world.slow_down();
+        world.machines.values_mut().for_each(|it| it.clock_offset %= 1000);
+        world
+    }
+
+    fn slow_down(&mut self) {
+        (self.step, self.clients.max_pause) = (25_000, 6_000);
+        self.settings.heartbeat *= 3;
+        self.settings.election_min *= 3;
+        self.settings.election_max *= 3;
     }
 
     fn build(
@@ -261,7 +275,7 @@ impl World {
         }
     }
 
-    fn converge(&mut self) -> Result<(), String> {
+    pub fn converge(&mut self) -> Result<(), String> {
         self.clients.stopping.store(true, Ordering::SeqCst);
         let deadline = self.now + 90 * SECOND;
         self.run_until(deadline, World::has_converged)?;
@@ -278,7 +292,31 @@ impl World {
         self.verdict()
     }
 
-    fn run_until(&mut self, deadline: u64, done: impl Fn(&World) -> bool) -> Result<(), String> {
+    /// Runs the cluster until `task` has ended, on a controller or else among the clients. The task must have a deadline.
+    pub fn complete<T: Send + 'static>(
+        &mut self,
+        host: Option<NodeId>,
+        task: impl Future<Output = anyhow::Result<T>> + Send + 'static,
+    ) -> anyhow::Result<T> {
+        let (sender, result) = std::sync::mpsc::channel();
+        let task = async move { drop(sender.send(task.await)) };
+        match host.and_then(|id| self.machines[&id].node.as_ref()) {
+            Some(node) => node.spawn(task),
+            None => drop(self.client_runtime.spawn(task)),
+        }
+        loop {
+            self.step().map_err(anyhow::Error::msg)?;
+            if let Ok(result) = result.try_recv() {
+                return result;
+            }
+        }
+    }
+
+    pub fn run_until(
+        &mut self,
+        deadline: u64,
+        done: impl Fn(&World) -> bool,
+    ) -> Result<(), String> {
         while self.now < deadline && !done(self) {
             self.step()?;
         }
@@ -424,6 +462,7 @@ impl World {
             journal: self.journal.clone(),
             now: self.now,
             clock_offset: machine.clock_offset,
+            clock_error: machine.clock_error.clone(),
             clock_rate: machine.clock_rate,
             feature_level: machine.feature_level,
             plant: self.plant,
@@ -524,6 +563,7 @@ impl Machine {
             node: None,
             starts: 0,
             clock_offset,
+            clock_error: Arc::default(),
             clock_rate,
             feature_level,
             state: ProcessState::Down(0),

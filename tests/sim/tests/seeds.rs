@@ -54,6 +54,29 @@ fn automatic_roles_converge() {
     }
 }
 
+/// Seeds 1 to 3 have two, three and one controller.
+#[test]
+fn wrong_clocks_shutdowns_and_late_copies_destroy_nothing() {
+    let (passed, printed) = simulation(&["clocks", "1", "3"]);
+    assert!(passed, "{printed}");
+}
+
+/// Each seed has one controller, which is fastest.
+#[test]
+fn each_check_of_clock_faults_finds_its_planted_bug() {
+    for (plant, seed, check) in [
+        ("write-keys-ignored", "3", "took effect"),
+        ("wrong-time-kept", "3", "cluster time does not return"),
+        ("data-expires-by-date", "3", "went before its time"),
+        ("expired-logins-deleted", "3", "a login does not work"),
+        ("lease-clock-jumps", "3", "may still run it"),
+    ] {
+        let (passed, printed) =
+            simulation(&["run", seed, "--scenario", "clocks", "--plant", plant]);
+        assert!(!passed && printed.contains(check), "{plant}: {printed}");
+    }
+}
+
 #[test]
 fn runs_are_deterministic() {
     let seeds = if test_support::is_extended() { "12" } else { "4" };

@@ -3,6 +3,7 @@
 mod invalid;
 mod lab;
 mod sample;
+mod small_lab;
 mod unusual;
 
 use super::{Minimums, Run, Violation, check_all};

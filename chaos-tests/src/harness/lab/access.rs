@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
+    env, fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -12,15 +12,18 @@ use std::{
 use anyhow::{Context as _, ensure};
 use drigs::{
     api::{Api as _, ClusterView, Consistency},
+    model::JobId,
     rpc::{
         client::{Client, ClientConfig},
         connector::Connector,
         tls::Tls,
     },
 };
+use test_writes::Cluster;
 use tokio::task::JoinSet;
 
 use super::{
+    clock,
     logs::data_id,
     machine::{CHAOS, DRIGS, Machine, PATH, RECORD, SCRATCH, last_line},
 };
@@ -149,7 +152,23 @@ impl Access {
         command.envs([("PATH", PATH), ("HOME", SCRATCH), ("USER", "root"), ("NO_COLOR", "1")]);
         command.env("DRIGS_CONTROLLERS", addresses.join(",")).env("DRIGS_TLS_CA", ca());
         command.env("DRIGS_TOKEN", &self.secret);
+        command.envs(clock::VARIABLES.iter().filter_map(|name| Some((name, env::var_os(name)?))));
         command
+    }
+
+    /// Runs `drigs` on a machine, and so with its clock. Unlike the machine's login, the secret does not expire.
+    pub fn run_on(&self, machine: &Machine, args: &[&str]) -> anyhow::Result<String> {
+        let token = format!("DRIGS_TOKEN={}", self.secret);
+        let controller = format!("DRIGS_CONTROLLERS={}", machine.address());
+        let ca = format!("DRIGS_TLS_CA={}", ca().display());
+        machine.run(&[&["env", &token, &controller, &ca, "drigs"], args].concat(), 8)
+    }
+
+    /// Describes a small lab, in which each machine has a controller.
+    pub fn cluster(&self, worker: String, result: JobId) -> Cluster {
+        let addresses = self.known().machines.iter().map(|it| it.0.clone()).collect();
+        let config = self.config(addresses, Duration::from_secs(60));
+        Cluster { connector: self.connector.clone(), config, worker, result, runs_jobs: true }
     }
 
     /// Runs [`Access::command`], and returns its stdout.

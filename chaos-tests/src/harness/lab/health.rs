@@ -29,15 +29,18 @@ pub fn within<T>(
     }
 }
 
-/// Waits until the lab is one cluster with three voters, and all its machines work.
+/// Waits until the lab is one cluster with all its voters, and all its machines work.
 pub fn wait_until_settled(lab: &Lab) -> anyhow::Result<()> {
     within(RECOVERY_SECONDS, || check_settled(lab)).context("the lab did not recover")
 }
 
-/// Also waits until `drigs status` says that the lab survives a failure.
+/// Also waits until `drigs status` says that the lab survives a failure, unless it has only one voter.
 pub fn wait_until_redundant(lab: &Lab) -> anyhow::Result<()> {
     let check = || {
         check_settled(lab)?;
+        if lab.full_strength().1 == 1 {
+            return Ok(());
+        }
         let line = redundancy(lab)?;
         if survives_failure(&line) != Some(true) {
             let status: Value =
@@ -82,7 +85,9 @@ fn check_settled(lab: &Lab) -> anyhow::Result<()> {
     }
     let roles = lab.roles()?;
     ensure!(roles.leader.is_some(), "no machine leads");
-    let is_complete = [views.len(), own.members.len(), roles.voters.len()] == [3; 3];
+    let (controllers, voters) = lab.full_strength();
+    let is_complete =
+        [views.len(), own.members.len(), roles.voters.len()] == [controllers, controllers, voters];
     ensure!(is_complete, "{} controllers answer, of {:?}", views.len(), own.members);
     for report in reports(lab)? {
         let worker = &report["worker"];

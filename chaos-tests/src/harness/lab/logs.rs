@@ -29,10 +29,20 @@ impl Logs {
 
 /// Exports the log of a machine's controller up to the index `last`, as that of replica `id`.
 pub fn export(machine: &Machine, id: Node, last: u64) -> anyhow::Result<()> {
+    export_to(Path::new(RECORD), machine, id, last)
+}
+
+/// Returns the log of a machine's controller, with one line of JSON for each entry. It does not become part of the record.
+pub fn read(machine: &Machine) -> anyhow::Result<String> {
+    export_to(Path::new(SCRATCH), machine, 0, u64::MAX)?;
+    Ok(fs::read_to_string(Path::new(SCRATCH).join("log-0.jsonl"))?)
+}
+
+fn export_to(dir: &Path, machine: &Machine, id: Node, last: u64) -> anyhow::Result<()> {
     // A running controller locks its directory, and opening one writes to it.
     let (from, copy) = (machine.controller_dir(), format!("{SCRATCH}/copy"));
     machine.pause_controller(|| run("cp", &["-a", &from.to_string_lossy(), &copy]))?;
-    let exported = export_log(Path::new(&copy), Path::new(RECORD), id, last);
+    let exported = export_log(Path::new(&copy), dir, id, last);
     fs::remove_dir_all(&copy)?;
     exported
 }

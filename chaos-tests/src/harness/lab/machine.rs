@@ -12,6 +12,7 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use rustix::process::Signal;
 
+use super::clock::{self, Clock};
 use crate::harness::{
     cluster::PORT,
     process::{self, log_since, run},
@@ -104,6 +105,7 @@ impl Machine {
         fs::create_dir_all(&lib)?;
         run("mount", &["-t", "tmpfs", "-o", "mode=755", "none", &lib.to_string_lossy()])?;
         tmpfs::free(&lib)?;
+        Clock::install(&disk.join("etc"))?;
         Ok(Machine { name, host, disk, power: None })
     }
 
@@ -129,6 +131,16 @@ impl Machine {
         self.dir().join("controller")
     }
 
+    /// Only the machines of a small lab follow this clock.
+    pub fn clock(&self) -> Clock {
+        Clock::of_machine(&self.disk.join("etc"))
+    }
+
+    /// Returns the time that the machine's processes see, in UTC and in a format of date(1).
+    pub fn date(&self, format: &str) -> anyhow::Result<String> {
+        Ok(self.run(&["date", "-u", &format!("+{format}")], 30)?.trim().to_owned())
+    }
+
     pub fn is_on(&self) -> bool {
         self.power.is_some()
     }
@@ -137,6 +149,9 @@ impl Machine {
     pub fn boot(&mut self) -> anyhow::Result<()> {
         let mut command = Command::new("unshare");
         command.args(["--net", "--mount", "--uts", "--ipc", "--pid", "--fork", "--mount-proc"]);
+        for name in clock::VARIABLES {
+            command.env_remove(name);
+        }
         command.args(["bash", "-ec", BOOT, "bash", &self.name]).arg(&self.disk);
         let command = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(self.open_log()?);
         let mut unshare = command.spawn().context("cannot run unshare")?;

@@ -1,6 +1,8 @@
 //! `chaos lab`: runs labs from `drigs init` and `drigs join`, each in a process with its own namespaces, and several at once.
 
 mod access;
+mod clock;
+mod data;
 mod health;
 mod load;
 mod logs;
@@ -36,8 +38,17 @@ use crate::history::{LABS_FILE, Labs};
 /// Fails without root or a needed tool, or if the records cannot be written.
 pub fn run(args: &LabArgs) -> anyhow::Result<ExitCode> {
     let drigs = program(args.drigs.as_deref())?;
-    let mut plans =
-        plan::plans(args.seed, &args.nemeses, args.faults.get(), args.faults_per_lab.get());
+    ensure!(
+        args.nemeses.iter().all(|it| it.is_for_small_labs() != args.machines.is_empty()),
+        "wrong-clock, long-shutdown and late-copies need --machines, which allows no other fault"
+    );
+    let mut plans = plan::plans(
+        args.seed,
+        &args.nemeses,
+        &args.machines,
+        args.faults.get(),
+        args.faults_per_lab.get(),
+    );
     if let Some(number) = args.inside {
         ensure!(std::process::id() == 1, "--inside is internal; use --only");
         let plan = plans.iter().find(|it| it.number == number).context("no such lab")?;
@@ -58,7 +69,7 @@ pub fn run(args: &LabArgs) -> anyhow::Result<ExitCode> {
         for _ in 0..args.parallel.get() {
             scope.spawn(|| {
                 while let Some(plan) = plans.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    if let Err(error) = run_in_namespaces(plan) {
+                    if let Err(error) = run_in_namespaces(plan, &dir) {
                         println!("lab {}: FAILED: {error:#}", plan.name());
                     }
                 }
@@ -69,11 +80,14 @@ pub fn run(args: &LabArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Repeats this command for one lab. The namespaces, with all their processes and mounts, end with the lab or with this process.
-fn run_in_namespaces(plan: &Plan) -> anyhow::Result<()> {
+fn run_in_namespaces(plan: &Plan, dir: &Path) -> anyhow::Result<()> {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL", "unshare", "--net", "--mount", "--pid", "--fork"]);
     command.args(["--mount-proc", "--kill-child"]).arg(env::current_exe()?);
     command.args(env::args_os().skip(1)).args(["--inside", &plan.number.to_string()]);
+    if plan.small.is_some() {
+        clock::prepare(&dir.join(plan.name()), &mut command)?;
+    }
     let status = command.status().context("cannot run setpriv")?;
     ensure!(status.success(), "its process {}", process::describe(status));
     Ok(())

@@ -85,7 +85,10 @@ impl Lab {
             env.push(format!("{}={}", release::LEVEL_LIMIT, release::feature_level()? - 1));
         }
         let backup_every = if plan.needs_backups() { "15s" } else { "2m" };
-        let mut init = vec!["init", "--replace-after", "20s", "--backup-every", backup_every];
+        let mut init = vec!["init"];
+        if plan.small.is_none() {
+            init.extend(["--replace-after", "20s", "--backup-every", backup_every]);
+        }
         init.extend(WORKER_FLAGS);
         init.extend(env.iter().flat_map(|variable| ["--controller-env", variable]));
         let mut first = Machine::new(String::from("w1"), 1)?;
@@ -120,6 +123,11 @@ impl Lab {
 
     pub fn names(&self) -> Vec<String> {
         self.machines.keys().cloned().collect()
+    }
+
+    /// Returns the numbers of controllers and voters that the lab must have.
+    pub fn full_strength(&self) -> (usize, usize) {
+        if self.machines.len() < 3 { (self.machines.len(), 1) } else { (3, 3) }
     }
 
     pub fn roles(&self) -> anyhow::Result<Roles> {

@@ -27,6 +27,9 @@ pub struct LabArgs {
     /// Kinds of fault to inject [default: all]
     #[arg(long, value_enum, value_delimiter = ',', value_name = "LIST")]
     pub nemeses: Vec<Nemesis>,
+    /// Run small labs of these sizes in turn, with wrong clocks, long shutdowns and late copies of writes
+    #[arg(long, value_delimiter = ',', value_name = "LIST", value_parser = clap::value_parser!(u8).range(1..=3))]
+    pub machines: Vec<u8>,
     /// Run only the labs with these numbers
     #[arg(long, value_delimiter = ',', value_name = "LIST")]
     pub only: Vec<usize>,

@@ -28,6 +28,11 @@ pub enum Nemesis {
     RestoreTwice,
     RestoreBesideMajority,
     RecoverUnplugged,
+    RecoverForgotten,
+    RecoverContested,
+    WrongClock,
+    LongShutdown,
+    LateCopies,
 }
 
 /// The faults of one lab.
@@ -36,12 +41,18 @@ pub struct Plan {
     /// Counts from 1.
     pub number: usize,
     pub seed: u64,
+    /// The number of machines, if this is a small lab.
+    pub small: Option<usize>,
     pub faults: Vec<Nemesis>,
 }
 
 impl Nemesis {
     pub fn name(self) -> String {
         self.to_possible_value().expect("clap skips no variant").get_name().to_owned()
+    }
+
+    pub fn is_for_small_labs(self) -> bool {
+        matches!(self, Nemesis::WrongClock | Nemesis::LongShutdown | Nemesis::LateCopies)
     }
 
     fn can_raise_level(self) -> bool {
@@ -67,9 +78,17 @@ impl Plan {
 }
 
 /// Distributes `faults` faults over labs, in rounds that have each of `nemeses` once. An empty list means all.
-pub fn plans(seed: u64, nemeses: &[Nemesis], faults: usize, per_lab: usize) -> Vec<Plan> {
+/// With `sizes`, the labs are small.
+pub fn plans(
+    seed: u64,
+    nemeses: &[Nemesis],
+    sizes: &[u8],
+    faults: usize,
+    per_lab: usize,
+) -> Vec<Plan> {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut round = if nemeses.is_empty() { Nemesis::value_variants() } else { nemeses }.to_vec();
+    round.retain(|it| it.is_for_small_labs() != sizes.is_empty());
     let mut all = Vec::new();
     while all.len() < faults {
         round.shuffle(&mut rng);
@@ -83,7 +102,8 @@ pub fn plans(seed: u64, nemeses: &[Nemesis], faults: usize, per_lab: usize) -> V
         {
             faults.swap(0, upgrade);
         }
-        Plan { number, seed: rng.random(), faults }
+        let small = sizes.iter().cycle().nth(number - 1).map(|it| usize::from(*it));
+        Plan { number, seed: rng.random(), small, faults }
     };
     (1..).zip(all[..faults].chunks(per_lab)).map(plan).collect()
 }

@@ -16,6 +16,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde::{Deserialize, Serialize};
 
 use super::{
+    data::Data,
     health, logs,
     machine::{self, DRIGS, RECORD},
     nemesis::{self, Injection},
@@ -31,7 +32,7 @@ use crate::{
         summary::{command_line, version},
         target::Target as _,
     },
-    history::{End, HistoryEvent, Replica},
+    history::{End, HistoryEvent, Replica, SMALL_LAB},
 };
 
 /// The contents of a lab's `run.json`.
@@ -76,13 +77,17 @@ pub fn run(args: &LabArgs, plan: &Plan, drigs: &Path) -> anyhow::Result<ExitCode
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let entered = runtime.enter();
     let mut lab = Lab::create(args, plan, runtime.handle().clone())?;
-    if let Err(error) = inject_all(&mut lab, plan).and_then(|()| finish(&mut lab)) {
+    let end = match plan.small {
+        Some(size) => run_small(&mut lab, plan, size),
+        None => inject_all(&mut lab, plan).and_then(|()| finish_jobs(&mut lab)),
+    };
+    if let Err(error) = end.and_then(|end| save(&mut lab, end)) {
         lab.fail(format!("the lab was given up: {error:#}"));
     }
     let (ops, faults) = lab.access.journal().stats(|stats| (stats.ops(), stats.faults()));
     let nemeses: Vec<String> = plan.faults.iter().map(|it| it.name()).collect();
     let summary = Summary {
-        kind: String::from("lab"),
+        kind: String::from(if plan.small.is_some() { SMALL_LAB } else { "lab" }),
         again: command_line(
             env::args().map(|it| if it == "--inside" { "--only".into() } else { it }),
         ),
@@ -147,14 +152,41 @@ fn inject_all(lab: &mut Lab, plan: &Plan) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Injects the faults of a small lab, and reads its data after each.
+fn run_small(lab: &mut Lab, plan: &Plan, size: usize) -> anyhow::Result<End> {
+    let mut rng = StdRng::seed_from_u64(plan.seed);
+    lab.grow_to(size).context("the lab did not form")?;
+    let mut data = Data::create(lab)?;
+    for nemesis in &plan.faults {
+        let (began, name) = (Instant::now(), nemesis.name());
+        let mut injection = Injection::new(lab, *nemesis, rng.random());
+        let result = nemesis::time::inject(&mut injection, &mut data);
+        let Injection { fault, target, .. } = injection;
+        let result = result.and_then(|()| health::wait_until_settled(lab));
+        result
+            .and_then(|()| data.read_after_fault(lab))
+            .with_context(|| format!("{name} ({target})"))?;
+        lab.record(HistoryEvent::Healed { fault });
+        println!(
+            "lab {}: {name} ({target} of {size}) took {} s",
+            lab.name,
+            began.elapsed().as_secs()
+        );
+    }
+    health::wait_until_redundant(lab)?;
+    lab.record(HistoryEvent::AllHealed);
+    data.read_at_end(lab);
+    Ok(End::default())
+}
+
 fn recover(lab: &mut Lab) -> anyhow::Result<()> {
     lab.heal()?;
     health::wait_until_redundant(lab)?;
     if lab.has_lost_history { Ok(()) } else { lab.save_logs() }
 }
 
-/// Waits for the jobs, and saves the final state and the logs.
-fn finish(lab: &mut Lab) -> anyhow::Result<()> {
+/// Waits for the jobs, and returns their final state.
+fn finish_jobs(lab: &mut Lab) -> anyhow::Result<End> {
     lab.record(HistoryEvent::AllHealed);
     lab.stop_clients()?;
     if let Err(error) = lab.wait_for_jobs() {
@@ -164,6 +196,11 @@ fn finish(lab: &mut Lab) -> anyhow::Result<()> {
     let api = lab.access.connect_to_all(Duration::from_secs(20))?;
     let jobs = lab.runtime.block_on(finish::all_jobs(&api))?;
     let left_over = lab.runtime.block_on(finish::left_over(Path::new(RECORD)));
+    Ok(End { jobs, left_over, blobs, ..End::default() })
+}
+
+/// Saves the final state and the logs.
+fn save(lab: &mut Lab, end: End) -> anyhow::Result<()> {
     let replicas = health::within(60, || converged(lab))?;
     let controllers = lab.access.controllers();
     lab.access.record_health(false);
@@ -173,10 +210,10 @@ fn finish(lab: &mut Lab) -> anyhow::Result<()> {
         let machine = lab.machines.values().find(|it| it.address() == address);
         logs::export(machine.context("a controller has no machine")?, id, u64::MAX)?;
     }
-    finish::write_end(Path::new(RECORD), &End { replicas, jobs, left_over, blobs })
+    finish::write_end(Path::new(RECORD), &End { replicas, ..end })
 }
 
-/// Returns the states of the three replicas, if they have the same applied index.
+/// Returns the states of all replicas, if they have the same applied index.
 fn converged(lab: &Lab) -> anyhow::Result<BTreeMap<u64, Replica>> {
     let mut replicas = BTreeMap::new();
     for view in lab.access.views() {
@@ -186,6 +223,9 @@ fn converged(lab: &Lab) -> anyhow::Result<BTreeMap<u64, Replica>> {
         replicas.insert(own.id, Replica { applied, hash });
     }
     let indexes: BTreeSet<u64> = replicas.values().map(|it| it.applied).collect();
-    ensure!(replicas.len() == 3 && indexes.len() == 1, "the replicas differ: {replicas:?}");
+    ensure!(
+        replicas.len() == lab.full_strength().0 && indexes.len() == 1,
+        "the replicas differ: {replicas:?}"
+    );
     Ok(replicas)
 }

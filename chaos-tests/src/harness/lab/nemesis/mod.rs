@@ -7,10 +7,11 @@ mod injection;
 mod members;
 mod power;
 mod rebuild;
+pub mod time;
 mod upgrade;
 
-use self::impairment::Impairment;
 pub use self::injection::Injection;
+use self::{impairment::Impairment, rebuild::Recovery};
 use super::plan::Nemesis;
 
 pub fn inject(injection: &mut Injection) -> anyhow::Result<()> {
@@ -48,6 +49,11 @@ pub fn inject(injection: &mut Injection) -> anyhow::Result<()> {
         Nemesis::Restore => rebuild::restore(injection, 1),
         Nemesis::RestoreTwice => rebuild::restore(injection, 2),
         Nemesis::RestoreBesideMajority => rebuild::restore_beside_majority(injection),
-        Nemesis::RecoverUnplugged => rebuild::recover_unplugged(injection),
+        Nemesis::RecoverUnplugged => rebuild::recover_unplugged(injection, Recovery::Unconfirmed),
+        Nemesis::RecoverForgotten => rebuild::recover_unplugged(injection, Recovery::Confirmed),
+        Nemesis::RecoverContested => rebuild::recover_unplugged(injection, Recovery::Used),
+        Nemesis::WrongClock | Nemesis::LongShutdown | Nemesis::LateCopies => {
+            anyhow::bail!("it needs a small lab")
+        }
     }
 }

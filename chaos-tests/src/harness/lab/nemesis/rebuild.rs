@@ -11,10 +11,18 @@ use serde_json::Value;
 
 use super::{Injection, firewall};
 use crate::harness::{
-    lab::{health, machine::SCRATCH, operator::Lab, trial},
+    lab::{health, logs, machine::SCRATCH, operator::Lab, trial},
     process::run,
     target::Target as _,
 };
+
+#[derive(Clone, Copy, PartialEq)]
+pub enum Recovery {
+    Unconfirmed,
+    Confirmed,
+    /// It is confirmed, and accepts a write.
+    Used,
+}
 
 struct Backup {
     path: String,
@@ -63,29 +71,65 @@ pub fn restore_beside_majority(injection: &mut Injection) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// A voter boots without its link, and recovers the lab without confirmation, while the others work. They must win.
-pub fn recover_unplugged(injection: &mut Injection) -> anyhow::Result<()> {
+/// A voter boots without its link, and recovers the lab, while the others work. They must win: by themselves, or by
+/// `drigs cluster choose` if the recovery has accepted a write.
+pub fn recover_unplugged(injection: &mut Injection, recovery: Recovery) -> anyhow::Result<()> {
     let name = injection.voters(1)?.remove(0);
     injection.begin(slice::from_ref(&name));
     injection.lab.power_off(slice::from_ref(&name))?;
     trial::check_serves(injection.lab, injection.fault)?;
     let machine = injection.lab.power_on(&name)?;
-    machine.start(&["init", "--recover"], "")?;
+    let mut init = vec!["init", "--recover"];
+    init.extend((recovery != Recovery::Unconfirmed).then_some("--yes"));
+    machine.start(&init, "")?;
     machine.wait_until_ready()?;
     injection.observed("the machine leads a cluster of its own");
-    thread::sleep(MAJORITY_AGE);
     let lab = &mut *injection.lab;
+    thread::sleep(MAJORITY_AGE);
+    if recovery == Recovery::Used {
+        // The replay checker reports this job if it is there at the end.
+        health::within(30, || lab.access.run_on(&lab.machines[&name], &["submit", "--", "true"]))?;
+    }
     // A client that reached the recovered controller would get answers that are rightly lost.
     lab.stop_clients()?;
+    let has_written = recovery == Recovery::Used || has_stored_artifacts(lab, &name)?;
     lab.heal()?;
+    if has_written {
+        choose_majority(lab, &name)?;
+    }
     let winner = health::within(health::RECOVERY_SECONDS, || only_lineage(lab, &name))?;
     lab.has_lost_history = winner != lab.access.cluster_id();
     // The checkers show what was lost.
     lab.access.follow(winner);
     health::wait_until_redundant(lab)?;
     lab.load.start();
-    ensure!(!lab.has_lost_history, "the unconfirmed recovery replaced the working majority");
+    ensure!(!lab.has_lost_history, "the recovery replaced the working majority");
     Ok(())
+}
+
+/// Returns whether a job that was unfinished at the recovery has stored its artifact in the recovered cluster, which is a write.
+fn has_stored_artifacts(lab: &Lab, recovered: &str) -> anyhow::Result<bool> {
+    let log = logs::read(&lab.machines[recovered])?;
+    let since_recovery = log.rsplit("BeginGeneration").next().unwrap_or_default();
+    Ok(since_recovery
+        .lines()
+        .any(|it| it.contains(r#""Commit""#) && it.contains(r#""kind":"artifacts""#)))
+}
+
+/// Waits until both clusters list the conflict, and then keeps the one that the record follows.
+fn choose_majority(lab: &Lab, recovered: &str) -> anyhow::Result<()> {
+    let (id, status) = (lab.access.cluster_id(), ["status", "-o", "json"]);
+    health::within(health::RECOVERY_SECONDS, || {
+        let sides =
+            [lab.access.run_drigs(&status)?, lab.access.run_on(&lab.machines[recovered], &status)?];
+        let remedy = format!("drigs cluster choose {id}");
+        ensure!(
+            sides.iter().all(|it| it.contains(&remedy)),
+            "a side does not list the conflict: {sides:?}"
+        );
+        Ok(())
+    })?;
+    lab.access.run_drigs(&["cluster", "choose", &id, "--yes"]).map(drop)
 }
 
 /// Returns the cluster id on which all controllers agree, once `name` runs none of another cluster.
