@@ -424,7 +424,6 @@ impl Session {
         members.mark_changed();
         let mut sent = Sent::default();
         let mut preparations = self.term.preparations.subscribe();
-        let (began, began_at) = (Instant::now(), self.term.now());
         loop {
             tokio::select! {
                 biased;
@@ -442,11 +441,6 @@ impl Session {
                 message = inbound.next() => match message {
                     Some(Ok(WorkerMessage::Report(report))) => {
                         if self.was_revoked() || !self.handle_report(&report, &mut sent).await {
-                            break;
-                        }
-                        // After a step of cluster time, the next session measures the `ClockOffset` again.
-                        let expected = began_at.0 + began.elapsed().as_millis() as u64;
-                        if self.term.now().0.abs_diff(expected) > CLOCK_TOLERANCE_MS {
                             break;
                         }
                     }

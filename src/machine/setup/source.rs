@@ -13,7 +13,7 @@ use super::files;
 use crate::{
     agent::backups,
     cluster::Cluster,
-    layout::{Layout, Readers, create_dir, load, remove, rename, write},
+    layout::{Layout, Readers, create_dir, load, remove, rename, save, write},
     note,
     process::output,
     records::State,
@@ -29,13 +29,14 @@ pub struct Source {
 }
 
 pub const RESTORED_ID: u64 = 1;
+const NODE: &str = "node.json";
 const SECRET_KEYS: &str = "secret-keys";
 
 impl Source {
     pub fn at(layout: &Layout, path: &Path) -> anyhow::Result<Source> {
         let found = [path.join("controller"), path.to_owned()]
             .into_iter()
-            .find(|it| it.join("node.json").exists());
+            .find(|it| it.join(NODE).exists());
         let controller = found.map(|it| it.canonicalize()).transpose()?;
         ensure!(
             controller.is_none() || controller != layout.controller().canonicalize().ok(),
@@ -75,7 +76,7 @@ impl Source {
             "this machine belongs to another cluster than the backup; run `drigs leave` first"
         );
         note(format!("reading {}", self.controller.as_ref().unwrap_or(&self.dir).display()));
-        let (dir, scratch) = (layout.restoring(), layout.restoring().with_extension("source"));
+        let (dir, scratch) = (layout.restoring(), layout.restore_source());
         let unpack = async {
             remove(&dir).and(remove(&scratch))?;
             create_dir(&scratch, Readers::Owner)?;
@@ -123,6 +124,10 @@ async fn back_up(cluster: &Cluster, data: &Path, target: &Path) -> anyhow::Resul
     // Opening a data directory changes it.
     let copy = target.join("controller");
     output(Command::new("cp").args(["-a", "--reflink=auto"]).arg(data).arg(&copy)).await?;
+    // A copy refuses to open, so that it cannot vote twice. No controller runs on this one.
+    let mut node: serde_json::Map<String, Value> = load(&data.join(NODE))?;
+    node.insert(String::from("home"), Value::Null);
+    save(&copy.join(NODE), &node, Readers::Owner)?;
     let program = std::env::current_exe()?;
     let log =
         run_on(&copy, &mut cluster.run_program(&program, ["cluster", "recover", "--dry-run"]))

@@ -65,8 +65,12 @@ pub(crate) fn age_and_prune(
 ) -> io::Result<()> {
     let path = dir.root().join(AGES);
     // If the file is lost, ages start again, which only keeps data longer.
-    let known: BTreeMap<String, (SystemTime, Duration)> =
-        serde_json::from_slice(&fs::read(&path).unwrap_or_default()).unwrap_or_default();
+    let read = fs::read(&path).and_then(|it| Ok(serde_json::from_slice(&it)?));
+    if let Some(error) = read.as_ref().err().filter(|it| !is_gone(it)) {
+        warn!(path = %path.display(), %error, "cannot read the ages of finished attempts; they start again");
+        let _ = fs::remove_file(&path);
+    }
+    let known: BTreeMap<String, (SystemTime, Duration)> = read.unwrap_or_default();
     let (mut archived, mut ages) = (Archived::list(dir)?, BTreeMap::new());
     for it in &mut archived {
         let name = it.dir.path().file_name().unwrap_or_default().to_string_lossy().into_owned();
