@@ -83,7 +83,9 @@ impl ControllerServices {
     ) -> ControllerServices {
         let authentication = token.map_or(Authentication::Disabled, Authentication::Secret);
         let options = Options { lease, authentication, calls, connector, storage: None };
-        ControllerServices::start_with(raft, clock, options, stopping)
+        let mut this = ControllerServices::start_with(raft, clock, options, stopping);
+        this.services = this.secrets.start(this.services, this.admission.clone(), stopping);
+        this
     }
 
     /// Starts the loops that manage a lab's machines. They replace voters that are unreachable for `replace_after`.

@@ -84,18 +84,21 @@ impl Scenario<'_> {
     }
 
     fn inject(&mut self, fault: Fault, round: u64) -> anyhow::Result<()> {
-        let mut off = Millis(0);
+        let (mut off, mut error) = (Millis(0), 0);
         match fault {
             Fault::LateCopies => self.write_all(round)?,
             Fault::LongShutdown => {
                 off = Millis::from_hours(24 * self.world.rng.pick(&[31, 120, 800]))
             }
-            Fault::WrongClock => {}
+            Fault::WrongClock => error = self.world.rng.pick(&ERRORS),
         }
-        let login = fixtures::create_login(self.world, round, Millis(off.0 + LOGIN.0))?;
+        // A documented limit: the cluster takes clocks that are behind by less than an earlier shutdown for corrected ones, and moves
+        // the expiry of newer logins back.
+        let lost = if error == RESET { 0 } else { error.min(0).unsigned_abs() };
+        let login = fixtures::create_login(self.world, round, Millis(off.0 + lost + LOGIN.0))?;
         let before = self.contents()?;
         match fault {
-            Fault::WrongClock => self.wrong_clock()?,
+            Fault::WrongClock => self.wrong_clock(error)?,
             Fault::LongShutdown => {
                 self.world.journal.count("long shutdown");
                 self.world.machines.values_mut().for_each(|it| it.clock_offset += off.0);
@@ -132,12 +135,11 @@ impl Scenario<'_> {
     }
 
     /// Some controllers boot with the same wrong time. While the time returns, the leader may lose power.
-    fn wrong_clock(&mut self) -> anyhow::Result<()> {
+    fn wrong_clock(&mut self, error: i64) -> anyhow::Result<()> {
         let (mut ids, rng) = (self.ids(), &mut self.world.rng);
         while ids.len() > 1 && rng.percent(35) {
             ids.remove(rng.below(ids.len() as u64) as usize);
         }
-        let error = rng.pick(&ERRORS);
         self.world.journal.count("wrong clock");
         self.set_clocks(&ids, error);
         self.reboot(&ids)?;

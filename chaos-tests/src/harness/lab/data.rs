@@ -37,9 +37,9 @@ enum Source {
 }
 
 const SECRET: &str = "KEPT";
-/// Logs hide secrets, so the job prints its argument.
+/// Logs hide secrets, so the job prints its argument. The numbers keep that out of the tail, which the state holds.
 const SCRIPT: &str =
-    r#"printf %s "$KEPT" | tee result unsaved >"$DRIGS_CHECKPOINT_DIR/step"; echo "$0""#;
+    r#"printf %s "$KEPT" | tee result unsaved >"$DRIGS_CHECKPOINT_DIR/step"; echo "$0"; seq 10000"#;
 /// The number of backups that a machine must keep.
 const BACKUPS: usize = 3;
 const ACCEPTED: &str = "accepted";
@@ -143,9 +143,13 @@ impl Data {
                 lab.access.run_for(&["cp", flag, path, &copy], 30)?;
                 fs::read_to_string(copy)?
             }
-            Source::Log(job) => {
-                lab.access.run_for(&["logs", &job.to_string()], 30)?.trim().to_owned()
-            }
+            Source::Log(job) => lab
+                .access
+                .run_for(&["logs", &job.to_string()], 30)?
+                .lines()
+                .next()
+                .unwrap_or_default()
+                .to_owned(),
             Source::Secret => {
                 let job = run_job(
                     lab,

@@ -64,6 +64,15 @@ const CONTROLLER_ENV: [&str; 8] = [
     "DRIGS_STORAGE_UPLOAD_GRACE=20s",
     "DRIGS_STORAGE_REPAIR_INTERVAL=15s",
 ];
+/// A small lab mostly waits, so it does its periodic work less often.
+const SMALL_LAB_ENV: [&str; 6] = [
+    "DRIGS_HEARTBEAT=500ms",
+    "DRIGS_ELECTION_MIN=1500ms",
+    "DRIGS_ELECTION_MAX=3s",
+    "DRIGS_KEEP_LOG=true",
+    "DRIGS_STORAGE_GC_INTERVAL=15s",
+    "DRIGS_STORAGE_UPLOAD_GRACE=30s",
+];
 /// All jobs run as one user, who shares the witnesses' files.
 const WORKER_FLAGS: [&str; 5] = [
     "--worker-env=DRIGS_RUN_AS=job",
@@ -79,7 +88,8 @@ impl Lab {
     /// Runs `drigs init` on a first machine, and starts the monitor.
     pub fn create(args: &LabArgs, plan: &Plan, runtime: Handle) -> anyhow::Result<Lab> {
         let journal = Journal::create(Path::new(RECORD))?;
-        let mut env = CONTROLLER_ENV.map(String::from).to_vec();
+        let env = if plan.small.is_some() { &SMALL_LAB_ENV[..] } else { &CONTROLLER_ENV };
+        let mut env: Vec<String> = env.iter().copied().map(String::from).collect();
         env.push(format!("DRIGS_STORAGE_RESERVE={}M", RESERVE >> 20));
         if plan.raises_level() {
             env.push(format!("{}={}", release::LEVEL_LIMIT, release::feature_level()? - 1));

@@ -18,8 +18,8 @@ use crate::{
 
 /// A hardware clock in local time (OpenELEC/OpenELEC.tv#969), years ahead (HelloVolla/ubuntu-touch-beta-tests#79), or reset
 /// (projectbuendia/buendia#226).
-const ERRORS: [i64; 7] =
-    [7 * HOUR, -7 * HOUR, 40 * DAY, 400 * DAY, 4000 * DAY, -40 * DAY, -10_000 * DAY];
+const ERRORS: [i64; 7] = [7 * HOUR, -7 * HOUR, 40 * DAY, 400 * DAY, 4000 * DAY, -40 * DAY, RESET];
+const RESET: i64 = -10_000 * DAY;
 /// These exceed the retention periods of workers and controllers, and the lifetime of certificates.
 const SHUTDOWN_DAYS: [u64; 4] = [8, 31, 120, 800];
 const LOGIN_DAYS: u64 = 30;
@@ -35,11 +35,14 @@ pub fn inject(injection: &mut Injection, data: &mut Data) -> anyhow::Result<()> 
 
 /// Some machines boot with the same wrong time. Their clocks are then corrected, while they run or with another boot.
 fn wrong_clock(injection: &mut Injection, data: &mut Data) -> anyhow::Result<()> {
-    data.store(injection.lab, injection.fault, LOGIN_DAYS)?;
     let (all, rng) = (injection.lab.names(), &mut injection.rng);
     let count = if rng.random_bool(0.4) { all.len() } else { rng.random_range(1..=all.len()) };
     let names: Vec<String> = all.sample(rng, count).cloned().collect();
     let error = *ERRORS.choose(rng).expect("there are some");
+    // A documented limit: the cluster takes clocks that are behind by less than an earlier shutdown for corrected ones, and moves
+    // the expiry of newer logins back.
+    let lost_days = if error == RESET { 0 } else { (error.min(0) / DAY).unsigned_abs() };
+    data.store(injection.lab, injection.fault, LOGIN_DAYS + lost_days)?;
     injection.begin(&names);
     reboot(injection.lab, &names, error)?;
     // With certificates of another time, a minority reaches no leader.
@@ -49,7 +52,7 @@ fn wrong_clock(injection: &mut Injection, data: &mut Data) -> anyhow::Result<()>
     injection.observed(format!("the clocks are {error:+} s off, and {outcome} was accepted there"));
     // The longer time lets the cluster adopt a time that is behind.
     let is_long = error < 0 && count == all.len();
-    injection.pause(if is_long { 3.0..45.0 } else { 3.0..8.0 });
+    injection.pause(if is_long { 3.0..35.0 } else { 3.0..8.0 });
     if injection.rng.random_bool(0.5) {
         return reboot(injection.lab, &names, 0);
     }
