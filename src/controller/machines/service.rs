@@ -195,8 +195,8 @@ impl MachineHandler for MachineService {
         if report.health.is_some() && report.cluster_id != orders.cluster_id {
             return Ok(orders);
         }
-        // While a cluster is being adopted, its leader may not answer reports.
-        let leader = self.replica.raft.leadership().borrow().leader;
+        // While a cluster is being adopted, its leader may not answer reports. A learner also remembers a dead leader.
+        let leader = self.replica.raft.living_leader().await;
         let is_unmanaged = leader.is_some()
             && autopilot.registry.lock().all().all(|it| it.report.controller != leader);
         if orders.is_leader || is_unmanaged {
