@@ -470,7 +470,7 @@ fn project_samples(
     ]
 }
 
-fn lab_samples() -> [(&'static str, drigs_core::model::LabChange); 5] {
+fn lab_samples() -> [(&'static str, drigs_core::model::LabChange); 8] {
     use drigs_core::model::{LabChange, LabProgram, Lineage, MachineRecord};
     let (machine, since) = (Uuid::from_u128(7), Timestamp(1_700_000_000_000));
     let [hash, version, architecture] = ["ab", "0.5.0", "x86_64"].map(String::from);
