@@ -19,7 +19,7 @@ const REQUIRED_COVERAGE: &[&str] = &[
 /// Each planted fault, the check that must find it, and a seed to try first. An outdated seed only costs time.
 const PLANTS: &[(Plant, &str, u64)] = &[
     (Plant::TimeStaysAhead, "cluster time stays", 1),
-    (Plant::LeasesKeepTheWrongTime, "which last reported", 1),
+    (Plant::LeasesKeepTheWrongTime, "which last reported", 6),
     (Plant::FencesGoWithTheWrongTime, "given up", 1),
     (Plant::KeysExpireInAJump, "made two jobs", 1),
     (Plant::CopiesGetNewKeys, "takes effect twice", 1),
