@@ -58,10 +58,6 @@ impl World {
             self.after(duration, SimEvent::Time(TimeEvent::ClocksCorrected));
             self.inject_failover_fault(machine);
         }
-        self.reboot_controllers(clocks, downtime);
-    }
-
-    pub fn reboot_controllers(&mut self, clocks: WallClocks, downtime: Time) {
         self.wall_clocks = Some(clocks);
         for number in 0..self.controllers.len() {
             self.crash_controller(number);

@@ -3,8 +3,7 @@
 
 use super::planted::Plant;
 use super::sweep::{self, Coverage};
-use super::time::{TimeEvent, WallClocks};
-use super::world::{HOUR, MINUTE, Partition, SECOND, World};
+use super::world::World;
 
 const REQUIRED_COVERAGE: &[&str] = &[
     "long shutdown",
@@ -12,6 +11,7 @@ const REQUIRED_COVERAGE: &[&str] = &[
     "repeated write",
     "superseded write",
     "time set back",
+    "time set back after a fence",
     "time set back during a silence",
     "wrong clock",
 ];
@@ -20,6 +20,7 @@ const REQUIRED_COVERAGE: &[&str] = &[
 const PLANTS: &[(Plant, &str, u64)] = &[
     (Plant::TimeStaysAhead, "cluster time stays", 1),
     (Plant::LeasesKeepTheWrongTime, "which last reported", 6),
+    (Plant::FencesGoWithTheWrongTime, "given up", 26),
     (Plant::KeysExpireInAJump, "made two jobs", 1),
     (Plant::CopiesGetNewKeys, "takes effect twice", 1),
     (Plant::WritesAreNotOrdered, "after a later write", 1),
@@ -59,39 +60,6 @@ fn planted_faults_are_found() {
         }
     }
     assert!(missed.is_empty(), "not found: {missed:?}");
-}
-
-#[test]
-fn a_fence_outlasts_the_wrong_time() {
-    let run = |seed: u64, plant: Option<Plant>| {
-        sweep::catch(move || set_back_during_a_failover(seed, plant))
-    };
-    let finds_plant = |seed: u64| {
-        assert_eq!(run(seed, None), Ok(()), "seed {seed}");
-        run(seed, Some(Plant::FencesGoWithTheWrongTime)).is_err_and(|why| why.contains("given up"))
-    };
-    assert!((1..30).any(finds_plant), "no seed finds the planted fault");
-}
-
-/// Sets the time back just after a worker that reaches only a follower was fenced there. Random runs rarely do that.
-fn set_back_during_a_failover(seed: u64, plant: Option<Plant>) {
-    let mut world = World::new(seed, plant, false).with_time_faults(3);
-    world.keeps_submitting = true;
-    world.stop_faults();
-    world.run_until(2 * MINUTE);
-    world.keeps_submitting = false;
-    let Some((machine, _)) = world.prolong_leased_attempts(HOUR).pop() else { return };
-    world.reboot_controllers(WallClocks { shutdowns: 0, error: 1000 * HOUR }, SECOND);
-    world.run_until(3 * MINUTE);
-    let follower = (world.log.leader.expect("there are no faults") + 1) % 3;
-    world.machines[machine].cut = Partition::AllBut(follower);
-    world.coverage.clear();
-    while !world.coverage.contains_key("fence recorded") && world.now < 8 * MINUTE {
-        world.run_until(world.now + SECOND);
-    }
-    world.on_time_event(TimeEvent::ClocksCorrected);
-    world.run_until(world.now + 3 * MINUTE);
-    assert!(world.coverage.contains_key("time set back"), "the time was not set back");
 }
 
 fn world(seed: u64, plant: Option<Plant>, trace: bool) -> World {
