@@ -29,6 +29,20 @@ pub(super) type Check = Result<(), SpecError>;
 
 pub(super) const FILES_WITH_WORKING_DIR: &str = "uploaded files cannot be combined with `working_dir` (-C, --chdir); the job runs in a copy of the uploaded files";
 
+/// Measures an encoding without storing it.
+struct ByteCounter(usize);
+
+impl std::io::Write for ByteCounter {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        self.0 += bytes.len();
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
 impl JobSpec {
     /// Maximum size of a whole spec in its stored form (JSON), in bytes. The archive of [`Files`] has its own limit.
     pub const MAX_SIZE: usize = 1 << 20;
@@ -83,7 +97,9 @@ impl JobSpec {
     }
 
     fn check_size(&self) -> Check {
-        let size = serde_json::to_vec(self).expect("a spec's maps have string keys").len();
+        let mut counter = ByteCounter(0);
+        serde_json::to_writer(&mut counter, self).expect("a spec's maps have string keys");
+        let size = counter.0;
         if size <= Self::MAX_SIZE {
             return Ok(());
         }

@@ -46,7 +46,9 @@ impl IdempotencyKey {
 
     /// Returns a key that is scoped to no user.
     pub(crate) fn internal(kind: &str, id: Uuid) -> Self {
-        IdempotencyKey(Repr::Text(format!("\n{kind} {id}").into()))
+        IdempotencyKey(Repr::Text(
+            ["\n", kind, " ", id.hyphenated().encode_lower(&mut { BUFFER })].concat().into(),
+        ))
     }
 
     /// Whether a program generated the key at random. A user may reuse any other key, such as `nightly`, once it has expired.
@@ -71,6 +73,8 @@ impl Ord for IdempotencyKey {
     fn cmp(&self, other: &Self) -> Ordering {
         match (&self.0, &other.0) {
             (Repr::Uuid(one), Repr::Uuid(two)) => one.cmp(two),
+            // Each write looks up internal keys, which precede every UUID.
+            (Repr::Text(text), Repr::Uuid(_)) if text.starts_with('\n') => Ordering::Less,
             _ => self.text(&mut { BUFFER }).cmp(other.text(&mut { BUFFER })),
         }
     }
@@ -135,7 +139,7 @@ mod tests {
     proptest! {
         #[test]
         fn keys_compare_like_their_strings(
-            keys in prop::array::uniform2("[0-9a-f]{1,3}|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|00000000-0000-0000-0000-00000000000[0-9A-G]")
+            keys in prop::array::uniform2("\n?[0-9a-f]{1,3}|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|00000000-0000-0000-0000-00000000000[0-9A-G]")
         ) {
             let [one, two] = keys.each_ref().map(IdempotencyKey::new);
             prop_assert_eq!(one.cmp(&two), keys[0].cmp(&keys[1]));

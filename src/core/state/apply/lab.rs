@@ -86,6 +86,8 @@ impl State {
             false => lab.work(&parent.cluster_id),
         };
         (lab.writes, lab.work.rebuilt_at) = (0, Some(now));
+        // The inherited writes were dated by another clock. On this one, they are only known to precede the rebuild.
+        lab.work.date(now);
     }
 
     pub(super) fn revoke_token(&mut self, name: &TokenName) {

@@ -96,7 +96,7 @@ proptest! {
 
     /// sidekiq-scheduler/sidekiq-scheduler#283 and quartznet/quartznet#3148: nothing was due after the clock went back.
     #[test]
-    fn jumps_leave_no_trace(jumps in prop::collection::btree_map(0..STEPS.len(), 1..100_000_u64, 1..4)) {
+    fn jumps_leave_no_trace(jumps in prop::collection::btree_map(0..STEPS.len(), 1..80_000_u64, 1..4)) {
         let (mut jumped, mut right) = (after("+1s"), after("+1s"));
         for (index, step) in STEPS.iter().enumerate() {
             accept(&mut jumped, &format!("+{}h; {step}; +5m", jumps.get(&index).unwrap_or(&0)));

@@ -129,8 +129,8 @@ fn a_removal_separates_the_datasets_of_two_people_even_if_time_goes_back() {
     for _ in 0..3 {
         accept(&mut world, "dataset create ann web k command curl");
         let created_at = world.state.all_datasets().next().map(|it| it.created_at);
-        world.now.0 -= 3_600_000;
-        world.state.counters.now = world.now;
+        let to = world.now.before(crate::model::Millis::from_hours(1));
+        world.apply(crate::state::Command::SetTimeBack { to }).unwrap();
         accept(&mut world, "remove-user ann");
         let at = world.state.counters.removed_users.values().next().map(|it| it.at);
         assert!(last < created_at && created_at <= at, "{last:?} {created_at:?} {at:?}");

@@ -16,9 +16,9 @@ pub struct Work {
     pub writes: Counts,
     /// The writes that the rebuilding machine knew of. They precede the rebuild, whatever the clocks say.
     pub earlier: Counts,
-    /// The highest time of any write.
+    /// The highest time of any write or rebuild.
     pub written_at: Timestamp,
-    /// Whether `written_at` is the time of the last write, and no clock has proved wrong since.
+    /// Whether `written_at` is the time of the last of those, and no clock has proved wrong since.
     pub is_dated: bool,
     /// The time of the last rebuild, unless a clock has proved wrong since.
     pub rebuilt_at: Option<Timestamp>,

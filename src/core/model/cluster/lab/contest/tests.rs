@@ -71,6 +71,8 @@ impl Cluster {
 }
 
 proptest! {
+    #![proptest_config(crate::state::testing::property_config("contest", 256))]
+
     /// Also with wrong clocks. In https://github.com/camunda/camunda/issues/30057, a diverged cluster overwrote committed data.
     #[test]
     fn only_a_later_confirmation_loses_a_write(
