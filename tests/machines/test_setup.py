@@ -77,7 +77,7 @@ class Setup(MachinesTest):
         self.refused(b, "not a valid name", "join", once, "--name=a b")
         self.refused(b, "cannot set DRIGS_TOKEN", "join", once, "--worker-env=DRIGS_TOKEN=x")
         self.refused(b, "jobs as root", "join", once, "--worker-env=DRIGS_RUN_AS=agent")
-        for offset, message in [("+1h", "clock differs"), ("-400d", "clock is right")]:
+        for offset, message in [("+1h", "clock differs"), ("-400d", "clock is wrong")]:
             self.refused(b, message, "join", once, prefix=["env", "DONT_FAKE_MONOTONIC=1", "faketime", "-f", offset])
         b.shell("busybox httpd -p 8000 -h /var/tmp")
         self.refused(b, "choose another --http-port", "join", self.line)
