@@ -4,10 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{
-    crashes::{CRASH_PERIOD, MAX_CRASHES, has_recovered},
-    problems,
-};
+use super::crashes::{CRASH_PERIOD, MAX_CRASHES, damage, has_recovered};
 use crate::{
     launch::Launch,
     layout::{Layout, Readers, remove, save},
@@ -74,7 +71,7 @@ impl Daemons {
     /// Whether the controller keeps exiting because of its data.
     pub fn is_controller_damaged(&self) -> bool {
         !self.has_recovered(Service::Controller)
-            && self.last_error(Service::Controller).and_then(problems::damage).is_some()
+            && self.last_error(Service::Controller).and_then(damage).is_some()
     }
 
     pub fn record(&mut self, service: Service, found: Found) {
@@ -107,7 +104,7 @@ impl Daemons {
         let name = if service == Service::Machine { "machine agent" } else { service.name() };
         match self.last_error(service) {
             Some(error) => {
-                format!("the {name} keeps exiting: {}", problems::damage(error).unwrap_or(error))
+                format!("the {name} keeps exiting: {}", damage(error).unwrap_or(error))
             }
             None => {
                 format!("the {name} keeps exiting; the cause is in {}", self.services.log(service))

@@ -1,6 +1,6 @@
 //! Turns the agent's findings into [problems](Problem).
 
-use super::upgrade::shorten;
+use super::{crashes::damage, upgrade::shorten};
 use crate::{
     layout::Layout,
     records::{Env, State},
@@ -12,12 +12,6 @@ use drigs_core::model::{Bytes, Problem, ProblemKind};
 /// The default `--storage-reserve` is a fifth of the disk, and at most this.
 const MAX_RESERVE: Bytes = Bytes::from_gib(2);
 
-/// How a controller's advice begins when its data is damaged, outdated or gone. Earlier releases use the same words.
-const REPLACEMENT_ADVICE: [&str; 3] = [
-    ": move the data directory away",
-    ". This controller must not vote again",
-    ". If its data is elsewhere",
-];
 /// Parts of the system's and SQLite's errors, with their remedy.
 const REMEDIES: [(&[&str], &str); 5] = [
     (
@@ -32,11 +26,6 @@ const REMEDIES: [(&[&str], &str); 5] = [
     (&["Input/output error", "disk I/O error"], "check that disk with `df` and `dmesg`"),
     (&["Address already in use", "Address in use"], "stop the program that uses that port"),
 ];
-
-/// If the error says that the controller must be replaced, returns it without that advice, which a lab's admin cannot follow.
-pub fn damage(error: &str) -> Option<&str> {
-    REPLACEMENT_ADVICE.iter().find_map(|it| Some(error.split_once(it)?.0))
-}
 
 pub fn of_error(error: anyhow::Error) -> Problem {
     error.downcast().unwrap_or_else(|error| {
@@ -116,7 +105,7 @@ mod tests {
             &eviction.replacen("{REPLACE_HINT}", hint.lines().next().unwrap(), 1),
             include_str!("../../controller/raft/bootstrap.rs"),
         ];
-        for advice in REPLACEMENT_ADVICE {
+        for advice in crate::agent::crashes::REPLACEMENT_ADVICE {
             assert_eq!(sources.concat().matches(advice).count(), 1, "{advice}");
         }
     }

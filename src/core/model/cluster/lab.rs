@@ -2,6 +2,7 @@
 
 pub mod contest;
 pub mod revocations;
+mod work;
 
 use std::collections::BTreeSet;
 
@@ -9,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use self::{
-    contest::{Counts, Work},
     revocations::Revocations,
+    work::{Counts, Work},
 };
 use crate::model::{Problem, Timestamp, UserName, is_default};
 
