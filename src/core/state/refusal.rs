@@ -38,7 +38,9 @@ pub enum InvalidValue {
 /// The reason for rejecting a request that conflicts with the current state of a job or queue.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
-    #[error("this copy of the request arrived after a later one, and was not applied; retry")]
+    #[error(
+        "this copy of the request arrived after a later one, and was not applied; to apply it, send it again with a new client in its write key"
+    )]
     #[doc(hidden)]
     Superseded,
     #[error("the model `{name}` belongs to job {job} of another user; choose another name")]
