@@ -14,6 +14,8 @@ use crate::system::{clock::BootTime, process::Process};
 
 /// Interval between checks whether the processes in a stopping container have exited.
 const CONTAINER_INTERVAL: Duration = Duration::from_millis(50);
+/// The number of searches that must find a container empty. Each can miss a process whose wrapper is exiting.
+const EMPTY_PASSES: usize = 8;
 
 #[derive(Default)]
 pub struct Grace {
@@ -46,8 +48,10 @@ impl Grace {
 
     /// Lets a container end once it is empty. Until then, returns how soon to check again.
     pub fn check(&mut self, steps: &StepListener) -> Option<Duration> {
-        let is_done =
-            |it: &mut Process| stop_signal::below(it.pid).is_empty() && !steps.has_stopping_steps();
+        let is_done = |it: &mut Process| {
+            (0..EMPTY_PASSES).all(|_| stop_signal::below(it.pid).is_empty())
+                && !steps.has_stopping_steps()
+        };
         if let Some(init) = self.init.take_if(is_done) {
             let _ = init.signal(Signal::CONT);
         }
