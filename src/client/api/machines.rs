@@ -45,7 +45,7 @@ pub mod files {
     pub const MOVED: &str = "controller-config/moved.json";
     /// The last [`Work`](drigs_core::model::contest::Work) that a leader has told the machine, beside [`LINEAGE`].
     pub const WORK: &str = "work.json";
-    /// The [`Revocations`](super::Revocations) of the machine, beside [`LINEAGE`], and of its controller, in the data directory.
+    /// The file of [`Revocations`](super::Revocations). The agent keeps one beside [`LINEAGE`], and the controller one in its data directory.
     pub const REVOCATIONS: &str = "revocations.json";
 
     pub fn program(hash: &str) -> String {
@@ -136,7 +136,7 @@ pub struct MachineHealth {
     pub now: Option<Timestamp>,
     /// Whether its controller cannot run again with its data.
     pub is_damaged: bool,
-    /// The lineages that have answered the machine.
+    /// The machine's own cluster, and each other cluster of the lab that replied to its last report.
     pub contenders: Vec<Contender>,
     /// The digest of a candidate's revocations.
     pub revocations_digest: Option<u64>,

@@ -93,7 +93,8 @@ impl Replica {
 
     /// Commits `commands` in one log entry. Each is applied or rejected by itself.
     ///
-    /// A call's first proposal takes its [`WriteKey`], and its commands then share one outcome. Submissions have keys of their own.
+    /// The first proposal of an API call is wrapped with the call's [`WriteKey`], so all its commands report the same outcome.
+    /// Submissions are not wrapped, because each has its own idempotency key.
     pub async fn propose_all(&self, commands: Vec<Command>) -> Result<Vec<Applied>, ApiError> {
         self.require_level(commands.iter().map(Command::level).max().unwrap_or(0)).await?;
         let Some(key) = write_key::take() else { return self.commit(commands).await };

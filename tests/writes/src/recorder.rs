@@ -51,7 +51,7 @@ impl Recorder {
         self.shared.lock().latest.take().context("the call sent nothing")
     }
 
-    /// Drops `call` once it has produced a request, which no controller gets.
+    /// Captures and returns the request that `call` sends, without delivering it, and then cancels the call.
     pub async fn withhold(&self, call: Answer<Reply>) -> anyhow::Result<Request> {
         let (diversion, request) = oneshot::channel();
         self.shared.lock().diversion = Some(diversion);

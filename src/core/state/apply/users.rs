@@ -28,7 +28,7 @@ impl State {
         }
     }
 
-    /// Returns cluster time, or else the first time after the last [removal](Removal::at) of a user with this name.
+    /// Returns cluster time, raised if necessary to be later than the last [removal](Removal::at) of a user with this name.
     pub(super) fn now_after_removal(&self, user: &UserName) -> Timestamp {
         let last = self.counters.removed_users.get(user);
         let last = last.filter(|_| self.counters.feature_level >= CLOCK_RESET_LEVEL);

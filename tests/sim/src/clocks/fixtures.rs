@@ -14,7 +14,7 @@ use drigs_core::{
 use crate::world::{SECOND, World};
 
 pub const WORKER: &str = "silent";
-/// The microseconds for which that worker runs its attempt without contact.
+/// How long `WORKER` keeps running its attempt without contact with a leader, in microseconds.
 pub const LOST_AFTER: u64 = 150 * SECOND;
 const TASK: TaskId = TaskId { job: JobId(1), index: 0 };
 

@@ -20,7 +20,7 @@ use crate::harness::{
 pub enum Recovery {
     Unconfirmed,
     Confirmed,
-    /// It is confirmed, and accepts a write.
+    /// The recovery is confirmed, and a user then writes to the recovered cluster.
     Used,
 }
 
