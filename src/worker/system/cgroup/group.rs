@@ -2,9 +2,12 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File, OpenOptions},
+    fs::{self, File, OpenOptions, Permissions},
     io::{self, ErrorKind, Write},
-    os::fd::{AsFd, BorrowedFd},
+    os::{
+        fd::{AsFd, BorrowedFd},
+        unix::fs::PermissionsExt as _,
+    },
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -91,6 +94,9 @@ impl Group {
         {
             return Err(self.with_path(&error));
         }
+        // Whatever the umask, the job must be able to read its limits: the JVM, Node.js and .NET size their heaps by them.
+        fs::set_permissions(&self.path, Permissions::from_mode(0o755))
+            .map_err(|error| self.with_path(&error))?;
         self.apply_settings()
     }
 
