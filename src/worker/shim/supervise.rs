@@ -96,8 +96,8 @@ pub struct Shim {
     steps: StepListener,
     /// The in-memory file from which the Docker client reads secrets.
     _env_file: Option<File>,
-    /// The locks that keep the job's caches from being evicted.
-    _cache_locks: Vec<File>,
+    /// The locks that keep the job's caches and temporary directories from being deleted.
+    locks: Vec<File>,
     masker: Option<Masker>,
     /// How long the job's [setup] took, without pauses. `None` while it lasts.
     setup_time: Option<Millis>,
@@ -141,7 +141,7 @@ impl Shim {
         let masker = Masker::new(secrets.values().map(String::as_bytes));
         let env_file = secrets::add_to(&mut launch, secrets).map_err(StartError::secrets)?;
         launch.groups.iter().try_for_each(Group::create).map_err(StartError::group)?;
-        let cache_locks = setup::open(dir, &launch)?;
+        let mut locks = setup::open(dir, &launch)?;
         scratch::create_tmp(dir, &mut launch).map_err(StartError::runtime_dir)?;
         let oom_kills = OomKills::watch(launch.groups.iter().map(|group| &*group.path), started);
         let signals = sys::signal_fd()?;
@@ -158,12 +158,13 @@ impl Shim {
         let mut members = Members::start(proof, dir, &launch, &mut may_start)
             .inspect_err(|_| start::remove_temporary_files(proof, &launch))?;
         members.mask_output(masker.as_ref());
+        locks.extend(scratch::hold(data, &launch));
         Ok(Shim {
             data: data.clone(),
             dir: dir.clone(),
             inbox,
             tracker: Tracker::new(&launch, started),
-            _cache_locks: cache_locks,
+            locks,
             masker,
             setup_time: launch.setup.is_none().then_some(Millis(0)),
             launch,
@@ -363,8 +364,8 @@ impl Shim {
     /// killer hit one of the job's processes, even if the job succeeded.
     fn find_cause(&self, exit: &mut Exit) {
         let has_failed = exit.ended != Ended::Exit(0);
-        let is_contained = self.launch.container.is_some();
-        let fits = |it: &Finding| is_contained || it.symptom != Symptom::ContainerGpu;
+        let Launch { container, scratch, .. } = &self.launch;
+        let fits = |it: &Finding| it.applies(container.is_some(), scratch.shared_memory);
         exit.finding = has_failed.then(|| self.members.find_symptom()).flatten().filter(fits);
         let is_kill = matches!(exit.ended, Ended::Signal(KILL) | Ended::Exit(KILLED));
         let is_large = self.usage.max_rss_bytes > MIN_OOM_VICTIM;
@@ -606,6 +607,7 @@ impl Shim {
     fn check_setup(&mut self, now: BootTime) {
         if self.setup_time.is_none() && !self.members.is_in_setup() {
             self.setup_time = Some(now.since(self.started + self.lease.paused_for));
+            self.locks.extend(scratch::hold(&self.data, &self.launch));
             // Without the marker, the idle-GPU rule does not apply to the job.
             let _ = create_private(&self.dir.path().join(SETUP_DONE));
         }
