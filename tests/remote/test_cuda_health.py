@@ -216,6 +216,15 @@ class SelfTest(DriverTest):
             self.assertIn(line, report)
         self.assertEqual(driver.contexts(0), before)
 
+    def test_mps_may_enforce_the_share(self):
+        def start_mps(driver):
+            driver.worker.env["CUDA_MPS_PIPE_DIRECTORY"] = str(driver.dir)
+            (driver.dir / "control").touch()
+
+        report = self.report(self.machine([card()], prepare=start_mps))
+        self.assertRegex(report, "ok vram-limit .* by MPS")
+        self.assertNotRegex(report, "(?m)^error")
+
     def test_faults_are_reported(self):
         driver = self.machine([card(), card()], "--vram-guard", "off")
         self.assertRegex(self.report(driver), r"(?s)warning isolation .* saw 2 devices.*skipped vram-limit")

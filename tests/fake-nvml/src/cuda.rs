@@ -70,6 +70,9 @@ driver! {
         if it.gpus[index].memory.is_some_and(|total| it.used(index) + size as u64 > total) {
             return Err(OUT_OF_MEMORY);
         }
+        if mps_limit().is_some_and(|limit| size > limit) {
+            return Err(OUT_OF_MEMORY);
+        }
         let record = library_dir().join(format!("procs/{}", process::id()));
         fs::write(record, format!("{index} {size}")).or(Err(OPERATING_SYSTEM))?;
         put(out, 1 << 40)
@@ -104,4 +107,12 @@ fn visible(state: &State) -> Vec<(usize, &str)> {
         name.parse().map_or_else(|_| all.iter().find(|it| it.1 == name), |it: usize| all.get(it))
     };
     selected.split(',').map_while(find).copied().collect()
+}
+
+/// Returns the bytes that MPS allows this process, if MPS runs.
+fn mps_limit() -> Option<usize> {
+    let dir = env::var("CUDA_MPS_PIPE_DIRECTORY").unwrap_or_else(|_| "/tmp/nvidia-mps".into());
+    fs::metadata(format!("{dir}/control")).ok()?;
+    let limits = env::var("CUDA_MPS_PINNED_DEVICE_MEM_LIMIT").ok()?;
+    Some(limits.rsplit_once('=')?.1.strip_suffix('M')?.parse::<usize>().ok()? << 20)
 }
