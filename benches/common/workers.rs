@@ -349,6 +349,7 @@ impl Worker {
             gpu: gpu.uuid.clone(),
             used: job.map_or(Bytes(0), |job| Bytes::from_gib(10 + job.0 % 60)),
             foreign: Bytes(0),
+            foreign_programs: Vec::new(),
             desktop: Bytes(0),
             reserved: Bytes::from_mib(450),
             utilization: Some(job.map_or(0, |_| rand::random_range(60..=100))),

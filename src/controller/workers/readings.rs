@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use drigs_core::model::{Bytes, GpuUsage, GpuUuid, Isolation, Problem, ProblemKind, WorkerId};
+use drigs_core::model::{
+    Bytes, ForeignProgram, GpuUsage, GpuUuid, Isolation, Problem, ProblemKind, WorkerId,
+};
 use drigs_core::scheduler::MeasuredVram;
 
 /// The latest report of each worker during one term.
@@ -102,6 +104,12 @@ impl Readings {
         self.usage.get(&worker).map_or(&[], |usage| usage)
     }
 
+    pub(crate) fn foreign_programs(&self) -> BTreeMap<GpuUuid, Vec<ForeignProgram>> {
+        let all = self.usage.values().flat_map(|it| it.iter());
+        let held = all.filter(|it| !it.foreign_programs.is_empty());
+        held.map(|it| (it.gpu.clone(), it.foreign_programs.clone())).collect()
+    }
+
     pub fn gpu_trouble(&self, worker: WorkerId) -> Option<&str> {
         self.gpu_trouble.get(&worker).map(String::as_str)
     }
@@ -139,6 +147,7 @@ mod tests {
                 gpu: gpu.clone(),
                 used,
                 foreign: Bytes::from_gib(2),
+                foreign_programs: Vec::new(),
                 desktop: Bytes::from_gib(1),
                 reserved: Bytes::from_mib(450),
                 utilization: None,

@@ -6,7 +6,8 @@ use std::{
 };
 
 use crate::model::{
-    AttemptId, Bytes, GpuUuid, JobId, Millis, Placement, Timestamp, WaitReason, Worker, WorkerId,
+    AttemptId, Bytes, ForeignProgram, GpuUuid, JobId, Millis, Placement, Timestamp, WaitReason,
+    Worker, WorkerId,
 };
 
 /// Scheduler inputs that are known only to the leader, and are not part of the replicated state.
@@ -26,6 +27,8 @@ pub struct View {
     /// Measured VRAM usage of each GPU. On a GPU without a measurement, jobs are assumed to use exactly the VRAM that they
     /// requested.
     pub vram: Arc<BTreeMap<GpuUuid, MeasuredVram>>,
+    /// The programs outside DRIGS on each GPU. Only `drigs explain` uses it.
+    pub foreign_programs: BTreeMap<GpuUuid, Vec<ForeignProgram>>,
     /// The countdown of each unreachable worker that has attempts. Only `drigs explain` uses it.
     pub countdowns: BTreeMap<WorkerId, Countdown>,
     /// The attempts of models that have no request, and may go to sleep for a waiting job, each with the time of its last use.

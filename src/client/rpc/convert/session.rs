@@ -10,8 +10,9 @@ use crate::rpc::{
     session::{Hello, PathQuery, PathReport, Report, Welcome, WorkerMessage},
 };
 use drigs_core::model::{
-    AttemptId, AttemptReport, Bytes, Ending, Gpu, GpuHealth, GpuUsage, HostPaths, HostStatus,
-    MilliCpus, Millis, MissingPaths, Phase, Problem, Removal, TokenHash, UserName, VramGuard,
+    AttemptId, AttemptReport, Bytes, Ending, ForeignProgram, Gpu, GpuHealth, GpuUsage, HostPaths,
+    HostStatus, MilliCpus, Millis, MissingPaths, Phase, Problem, Removal, TokenHash, UserName,
+    VramGuard,
 };
 use drigs_core::state::RegisterWorker;
 
@@ -45,7 +46,7 @@ message!(Report <=> Report {
     problems where bounded_problems,
     host where printable_host,
     gpus where plausible_update,
-    usage where one_per_gpu,
+    usage where bounded_usage,
     unwell where truncated,
     gpu_trouble where truncated,
 });
@@ -56,8 +57,9 @@ message!(HostStatus <=> HostStatus {
     busy_at: busy_at_ms,
 });
 wrapper!(Vec<Gpu> => GpuSet.gpus);
+message!(ForeignProgram <=> ForeignProgram { account, program, since: since_ms });
 message!(GpuUsage <=> GpuUsage {
-    gpu, guard,
+    gpu, guard, foreign_programs,
     used: used_bytes,
     foreign: foreign_bytes,
     desktop: desktop_bytes,
@@ -134,7 +136,11 @@ fn plausible_update(gpus: Option<Vec<Gpu>>, _: &'static str) -> Checked<Option<V
     check_gpus(gpus.as_deref().unwrap_or_default()).map(|()| gpus)
 }
 
-fn one_per_gpu(usage: Vec<GpuUsage>, field: &'static str) -> Checked<Vec<GpuUsage>> {
+fn bounded_usage(mut usage: Vec<GpuUsage>, field: &'static str) -> Checked<Vec<GpuUsage>> {
+    for GpuUsage { foreign_programs: all, .. } in &mut usage {
+        *all =
+            all.drain(..).take(ForeignProgram::MAX_LISTED).map(ForeignProgram::printable).collect();
+    }
     within(..=MAX_GPUS, "longer than 4096 entries")(usage.len(), field).map(|_| usage)
 }
 

@@ -79,6 +79,7 @@ impl State {
         let status = TaskStatus::Active(attempt);
         self.put_task(id, Task { attempts: number, status, given_up: None, ..task });
         self.put_job(id.job, job);
+        self.record_trial(id.job, &slices);
         Ok(vec![Event::AttemptPlaced(AttemptId { task: id, number })])
     }
 
