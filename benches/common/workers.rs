@@ -316,6 +316,8 @@ impl Worker {
             in_setup: Vec::new(),
             deleted: Vec::new(),
             expired: Vec::new(),
+            outside_memory: Default::default(),
+            excess_memory: Vec::new(),
             problems: Vec::new(),
             without_room: Vec::new(),
             releasable: Vec::new(),

@@ -39,6 +39,7 @@
 ///   jump of the clock does not count towards the retention period, and an expiry is an event.
 /// - 23: every write has an idempotency key, and cluster time can be set back. A lab records its users' writes and revoked logins.
 /// - 24: jobs avoid a worker only if the work that fails quickly on it runs elsewhere, and separate jobs do so as arrays do.
+///   A task that finds too little memory or disk while it runs is run again a limited number of times.
 pub const FEATURE_LEVEL: u32 = 24;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log

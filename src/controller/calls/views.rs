@@ -36,6 +36,7 @@ pub fn scheduler_view(state: &State, term: Option<&Term>, now: Timestamp) -> Vie
             unwell: BTreeMap::new(),
             low_disk: BTreeMap::new(),
             vram: Arc::default(),
+            memory: Arc::default(),
             foreign_programs: BTreeMap::new(),
             countdowns: BTreeMap::new(),
             idle: BTreeMap::new(),

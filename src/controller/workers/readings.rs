@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use drigs_core::model::{
     Bytes, ForeignProgram, GpuUsage, GpuUuid, Isolation, Problem, ProblemKind, WorkerId,
 };
-use drigs_core::scheduler::MeasuredVram;
+use drigs_core::scheduler::{MeasuredMemory, MeasuredVram};
 
 /// The latest report of each worker during one term.
 #[derive(Clone, Debug, Default)]
@@ -21,6 +21,7 @@ pub struct Readings {
     /// The measured VRAM use of each GPU, as input for the scheduler. It is rounded, so that small changes do not trigger
     /// rescheduling.
     vram: Arc<BTreeMap<GpuUuid, MeasuredVram>>,
+    pub(crate) memory: Arc<BTreeMap<WorkerId, MeasuredMemory>>,
 }
 
 /// VRAM measurements are rounded down to a multiple of this many bytes, so that small changes do not trigger rescheduling.
@@ -53,6 +54,14 @@ impl Readings {
     /// Returns [`View::low_disk`](drigs_core::scheduler::View::low_disk).
     pub(crate) fn low_disk(&self) -> impl Iterator<Item = (WorkerId, &String)> {
         self.problems().filter(|(_, it)| it.is(ProblemKind::Disk)).map(|(id, it)| (id, &it.cause))
+    }
+
+    pub(crate) fn record_memory(&mut self, worker: WorkerId, measured: MeasuredMemory) {
+        if *self.memory.get(&worker).unwrap_or(&MeasuredMemory::default()) != measured {
+            let all = Arc::make_mut(&mut self.memory);
+            all.insert(worker, measured);
+            all.retain(|_, it| *it != MeasuredMemory::default());
+        }
     }
 
     /// Records which resource limits `worker` enforces on its jobs.

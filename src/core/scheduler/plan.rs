@@ -29,6 +29,8 @@ pub struct View {
     pub vram: Arc<BTreeMap<GpuUuid, MeasuredVram>>,
     /// The programs outside DRIGS on each GPU. Only `drigs explain` uses it.
     pub foreign_programs: BTreeMap<GpuUuid, Vec<ForeignProgram>>,
+    /// Has the workers on which memory is in use without being allocated.
+    pub memory: Arc<BTreeMap<WorkerId, MeasuredMemory>>,
     /// The countdown of each unreachable worker that has attempts. Only `drigs explain` uses it.
     pub countdowns: BTreeMap<WorkerId, Countdown>,
     /// The attempts of models that have no request, and may go to sleep for a waiting job, each with the time of its last use.
@@ -46,6 +48,15 @@ pub struct Countdown {
     pub unfenced: BTreeSet<u64>,
     /// The unfenced renewers that have left the cluster, and so can no longer be fenced.
     pub removed: BTreeSet<u64>,
+}
+
+/// The part of a worker's memory that is in use, although no job has requested it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MeasuredMemory {
+    /// What processes outside DRIGS hold.
+    pub outside: Bytes,
+    /// What attempts hold beyond their requests.
+    pub excess: BTreeMap<AttemptId, Bytes>,
 }
 
 /// VRAM in use on one GPU.

@@ -33,6 +33,7 @@ message!(PathReport <=> PathReport { id, missing, has_account });
 message!(MissingPaths <=> MissingPaths { directory, environments, dataset_paths, cached_datasets });
 message!((AttemptId, String) <=> AttemptWarning { attempt, text });
 message!((AttemptId, Millis) <=> Releasable { attempt, since_exit_ms });
+message!((AttemptId, Bytes) <=> ExcessMemory { attempt, size_bytes });
 message!(Hello <=> Hello in "hello." {
     registration where plausible_worker,
     incarnation, cluster_id, is_pinned, owed,
@@ -41,7 +42,8 @@ message!(Hello <=> Hello in "hello." {
 });
 message!(Report <=> Report {
     number, attempts, settled, leaving, confinement, renewal, metrics, unpausable, warnings, without_room,
-    releasable, slow_datasets, complete_datasets, in_setup, deleted, expired,
+    releasable, slow_datasets, complete_datasets, in_setup, deleted, expired, excess_memory,
+    outside_memory: outside_memory_bytes,
     activities where bounded_activities,
     problems where bounded_problems,
     host where printable_host,

@@ -250,6 +250,8 @@ impl Runner {
             in_setup: self.in_setup(),
             deleted: self.cleaner.deletions(Loss::Evicted),
             expired: self.cleaner.deletions(Loss::Expired),
+            outside_memory: Default::default(),
+            excess_memory: Vec::new(),
             problems: problems.chain(self.gpus.problems()).collect(),
             without_room: waits.into_iter().map(|(attempt, _)| attempt).collect(),
             host: Some(machine::refresh_status(&mut self.host, !attempts.is_empty())),
