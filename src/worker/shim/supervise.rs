@@ -22,7 +22,7 @@ use super::{
     lease::{Lease, lost_grace},
     mask::Masker,
     members::Members,
-    oom_kills::OomKills,
+    oom_kills::{OomKills, OwnLimit},
     output::CHECK_INTERVAL,
     reuse::{ANNOUNCE_DELAY, Reuse},
     scratch, shutdown,
@@ -107,6 +107,7 @@ pub struct Shim {
     started_at: Timestamp,
     usage: Usage,
     oom_kills: OomKills,
+    own_limit: OwnLimit,
     /// The job's result, once known.
     exit: Option<Exit>,
     stopped: Option<Stopped>,
@@ -143,6 +144,7 @@ impl Shim {
         launch.groups.iter().try_for_each(Group::create).map_err(StartError::group)?;
         let mut locks = setup::open(dir, &launch)?;
         scratch::create_tmp(dir, &mut launch).map_err(StartError::runtime_dir)?;
+        let own_limit = OwnLimit::watch(&launch);
         let oom_kills = OomKills::watch(launch.groups.iter().map(|group| &*group.path), started);
         let signals = sys::signal_fd()?;
         let steps = StepListener::bind(data, boot_id, &mut launch);
@@ -178,6 +180,7 @@ impl Shim {
             started_at,
             usage: Usage::default(),
             oom_kills,
+            own_limit,
             exit: None,
             stopped: None,
             stopped_at: None,
@@ -372,8 +375,7 @@ impl Shim {
         let suggests_oom = is_large && (is_kill || exit.shows(Symptom::Killed));
         exit.oom_killed = self.oom_kills.any(suggests_oom);
         let mut groups = self.launch.groups.iter().filter(|_| has_failed);
-        exit.oom_by_others =
-            exit.oom_killed && groups.clone().any(Group::stayed_below_memory_limit);
+        exit.oom_by_others = exit.oom_killed && has_failed && self.own_limit.was_not_reached();
         exit.process_limit = groups.find_map(Group::reached_process_limit);
     }
 

@@ -10,6 +10,7 @@ pub(crate) mod files;
 pub mod gpu;
 pub(crate) mod logind;
 pub mod machine;
+pub(crate) mod memory;
 pub(crate) mod nccl;
 pub(crate) mod pipe;
 pub(crate) mod private_account;
