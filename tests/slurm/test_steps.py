@@ -205,7 +205,10 @@ class InJob(StepTest):
     def test_the_memory_of_a_step_is_limited_and_not_protected(self):
         (self.cluster.cwd / "client.py").write_text(UNACKNOWLEDGING_CLIENT)
         script = f"{sys.executable} client.py; srun sh -c 'cat /proc/$PPID/oom_score_adj'"
-        self.assertEqual(self.batch("-n1", script), ["disconnected", "500"])
+        result, score = self.batch("-n1", script)
+        self.assertEqual(result, "disconnected")
+        # The worker may have raised it to the job's score.
+        self.assertGreaterEqual(int(score), 500)
 
     def test_a_process_outside_the_job_must_go_through_a_controller(self):
         (self.cluster.cwd / "client.py").write_text(UNACKNOWLEDGING_CLIENT)
