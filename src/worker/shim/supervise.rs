@@ -765,9 +765,8 @@ impl Shim {
             return self.members.signal(signal);
         }
         // A hung disk must not delay the stop of a job that has lost contact.
-        let marks = (self.stopped.is_some() && !self.lost_contact).then_some(&self.dir);
-        self.grace =
-            Grace::begin(&self.launch, signal, self.lease.deadline(), marks, &mut self.steps);
+        let marks = self.stopped.is_some() && !self.lost_contact;
+        self.grace = Grace::begin(&self.launch, signal, &self.dir, marks, &mut self.steps);
     }
 
     /// Returns the time until the next deadline, capped at `max`.

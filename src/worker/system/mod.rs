@@ -22,5 +22,6 @@ pub mod space;
 pub(crate) mod sys;
 pub(crate) mod token_bucket;
 pub(crate) mod tool;
+pub(crate) mod trace;
 pub(crate) mod tree;
 pub(crate) mod usage;
