@@ -41,6 +41,12 @@ pub fn next_event() -> Option<(Thread, Event)> {
     Some((thread, event))
 }
 
+/// Signals the main thread of the process `pid`, which need not be traced.
+pub fn signal_main_thread(pid: i32, signal: i32) -> bool {
+    // SAFETY: tgkill touches no memory.
+    unsafe { libc::syscall(libc::SYS_tgkill, pid, pid, signal) == 0 }
+}
+
 impl Thread {
     /// Traces the thread and those that it starts, and causes a first event.
     pub fn attach(self) -> io::Result<()> {

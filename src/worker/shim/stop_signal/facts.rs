@@ -27,6 +27,14 @@ pub fn describe(process: Process) -> String {
     format!("`{}` (pid {})", read(process.pid, "comm").trim_end().escape_debug(), process.pid)
 }
 
+/// Whether the main thread does not block `signal`.
+pub fn accepts(process: Process, signal: i32) -> bool {
+    let status = read(process.pid, "status");
+    let mask =
+        status.lines().find_map(|it| u64::from_str_radix(it.strip_prefix("SigBlk:\t")?, 16).ok());
+    mask.is_some_and(|it| (it >> (signal - 1)) & 1 == 0) && process.is_alive()
+}
+
 pub fn is_fork(process: Process) -> bool {
     let stat = read(process.pid, "stat");
     let flags = stat.rsplit_once(") ").and_then(|it| it.1.split(' ').nth(6)?.parse::<u32>().ok());

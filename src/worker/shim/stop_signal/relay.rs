@@ -144,7 +144,10 @@ impl Relay {
         let calls_left = self.members[index].calls_left;
         match event {
             Event::Signal(it) if it == self.signal.as_raw() => {
-                self.plan.raise(index, State::Signalled)
+                self.plan.raise(index, State::Signalled);
+                if thread.0 != self.members[index].process.pid && self.signal_main_thread(index) {
+                    return thread.resume(Event::Other, calls_left > 0);
+                }
             }
             Event::Call(number, target, signal) if calls_left > 0 => {
                 self.members[index].calls_left -= 1;
@@ -213,9 +216,19 @@ impl Relay {
 
     fn send_due(&mut self) {
         for index in self.plan.take_due() {
-            let _ = self.members[index].process.signal(self.signal);
+            if !self.signal_main_thread(index) {
+                let _ = self.members[index].process.signal(self.signal);
+            }
         }
         std::mem::take(&mut self.held).into_iter().for_each(|it| self.handle(it.0, it.1));
+    }
+
+    /// The kernel prefers the main thread only while that is not suspended. Python runs no handler until that thread wakes.
+    fn signal_main_thread(&self, index: usize) -> bool {
+        let (process, signal) = (self.members[index].process, self.signal.as_raw());
+        self.plan.handles(index)
+            && facts::accepts(process, signal)
+            && trace::signal_main_thread(process.pid, signal)
     }
 
     fn check(&mut self, report: &dyn Fn(Report)) {
