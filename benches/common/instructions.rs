@@ -48,6 +48,7 @@ async fn count(root: &Path, spec: fn(String) -> JobSpec, jobs_each: u64) -> anyh
         ..0,
         ["valgrind", "--tool=cachegrind", "--cache-sim=no", &output].map(String::from),
     );
+    hide_auxiliary_vector()?;
     member.restart().context("this measurement needs valgrind")?;
     lab::occupy(&clients[0]).await?;
     try_join_all((0..CLIENTS).zip(clients.iter().cycle()).map(|(id, client)| async move {
@@ -61,4 +62,30 @@ async fn count(root: &Path, spec: fn(String) -> JobSpec, jobs_each: u64) -> anyh
     try_wait_until_async("the controller has exited", TIMEOUT, async || !member.is_alive()).await?;
     let text = fs::read_to_string(profile)?;
     Ok(text.rsplit_once("summary:").context("the profile has no summary")?.1.trim().parse()?)
+}
+
+/// Makes `PR_GET_AUXV` fail in this thread's children. Under Valgrind it names a vDSO that is not mapped, and rustix would crash.
+#[expect(unsafe_code, reason = "seccomp has no safe wrapper")]
+fn hide_auxiliary_vector() -> std::io::Result<()> {
+    const PR_GET_AUXV: u32 = 0x4155_5856;
+    let step = |code: u32, k, jf| libc::sock_filter { code: code as u16, jt: 0, jf, k };
+    let (load, compare) = (libc::BPF_LD | libc::BPF_ABS, libc::BPF_JMP | libc::BPF_JEQ);
+    // The offsets are those of the call's number and first argument in `seccomp_data`.
+    let mut steps = [
+        step(load, 0, 0),
+        step(compare, libc::SYS_prctl as u32, 3),
+        step(load, 16, 0),
+        step(compare, PR_GET_AUXV, 1),
+        step(libc::BPF_RET, libc::SECCOMP_RET_ERRNO | libc::EINVAL as u32, 0),
+        step(libc::BPF_RET, libc::SECCOMP_RET_ALLOW, 0),
+    ];
+    let program = libc::sock_fprog { len: steps.len() as u16, filter: steps.as_mut_ptr() };
+    rustix::thread::set_no_new_privs(true)?;
+    // SAFETY: The kernel copies the program, which outlives the call.
+    match unsafe {
+        libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program)
+    } {
+        0 => Ok(()),
+        _ => Err(std::io::Error::last_os_error()),
+    }
 }
