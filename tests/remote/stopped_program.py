@@ -30,22 +30,12 @@ def train(helper):
     ctypes.CDLL(None).prctl(PR_SET_NAME, b"\xff) odd")
     if helper in multiprocessing.get_all_start_methods():
         reader, writer = multiprocessing.Pipe()
-        child = multiprocessing.get_context(helper).Process(
-            target=load, args=(writer,), daemon=True
-        )
+        child = multiprocessing.get_context(helper).Process(target=load, args=(writer,), daemon=True)
         child.start()
         reader.recv()
     else:
-        trap = {
-            "plain": "",
-            "service": "trap exit TERM;",
-            "rank": "trap 'echo; read _; exit' TERM;",
-        }[helper]
-        child = subprocess.Popen(
-            ["bash", "-c", f"{trap} echo; sleep 600 & wait"],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-        )
+        trap = {"plain": "", "service": "trap exit TERM;", "rank": "trap 'echo; read _; exit' TERM;"}[helper]
+        child = subprocess.Popen(["bash", "-c", f"{trap} echo; sleep 600 & wait"], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         child.stdout.readline()
     print("ready", flush=True)
     while not signals:
@@ -56,11 +46,7 @@ def train(helper):
     time.sleep(2 * DEADLINE)
     print("." * 200_000, file=sys.stderr, flush=True)
     time.sleep(DEADLINE)
-    assert (
-        child.poll() is None
-        if isinstance(child, subprocess.Popen)
-        else child.is_alive()
-    )
+    assert child.poll() is None if isinstance(child, subprocess.Popen) else child.is_alive()
     print("saved", len(signals), flush=True)
 
 
@@ -74,11 +60,7 @@ def launch(style, *command):
         with contextlib.suppress(OSError):
             if style == "pidfd":
                 signal.pidfd_send_signal(os.pidfd_open(child.pid), number)
-            for pid in {
-                "group": [-child.pid],
-                "tree": tree(child.pid),
-                "late": [child.pid],
-            }.get(style, []):
+            for pid in {"group": [-child.pid], "tree": tree(child.pid), "late": [child.pid]}.get(style, []):
                 os.kill(pid, number)
 
     def stop(*_):
@@ -87,21 +69,13 @@ def launch(style, *command):
         threading.Timer(DEADLINE, send, [signal.SIGKILL]).start()
 
     signal.signal(signal.SIGTERM, stop)
-    child = subprocess.Popen(
-        command,
-        start_new_session=True,
-        stderr=subprocess.PIPE if style == "tree" else None,
-    )
+    child = subprocess.Popen(command, start_new_session=True, stderr=subprocess.PIPE if style == "tree" else None)
     _, errors = child.communicate()
     sys.stderr.buffer.write(errors or b"")
 
 
 def spawn(*command):
-    subprocess.run(
-        command,
-        preexec_fn=lambda: ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGINT),
-        check=False,
-    )
+    subprocess.run(command, preexec_fn=lambda: ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGINT), check=False)
 
 
 if __name__ == "__main__":

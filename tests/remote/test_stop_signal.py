@@ -8,10 +8,7 @@ from cluster import ClusterTest
 RUN = "python3 stopped_program.py"
 HELPERS = ["fork", "spawn", "forkserver", "plain", "service", "rank"]
 LAUNCHERS = [
-    *(
-        f"{RUN} launch {style} {{}}"
-        for style in ("group", "tree", "pidfd", "late", "silent")
-    ),
+    *(f"{RUN} launch {style} {{}}" for style in ("group", "tree", "pidfd", "late", "silent")),
     f"{RUN} spawn {{}}",
     "timeout -k 1 600 {}",
     f"timeout -k 1 600 {RUN} launch group {RUN} spawn {{}}",
@@ -38,10 +35,7 @@ class StopSignal(ClusterTest):
     def cancel(self, scripts, *flags):
         shutil.copy(Path(__file__).with_name("stopped_program.py"), self.cluster.cwd)
         flags = ["-c", "0.01", "--grace", "1h", "--files", "stopped_program.py", *flags]
-        jobs = {
-            script: self.cluster.submit(*flags, "--", "bash", "-c", script)
-            for script in scripts
-        }
+        jobs = {script: self.cluster.submit(*flags, "--", "bash", "-c", script) for script in scripts}
         for job in jobs.values():
             self.cluster.wait_for_output(job, "ready")
             self.cluster.drigs("cancel", job)
@@ -51,19 +45,11 @@ class StopSignal(ClusterTest):
 
     def check(self, scripts, expected="saved 1\n"):
         for script, job in self.cancel(scripts).items():
-            self.assertIn(
-                expected,
-                self.cluster.drigs("logs", job).stdout.replace("..", ""),
-                script,
-            )
+            self.assertIn(expected, self.cluster.drigs("logs", job).stdout.replace("..", ""), script)
 
     def test_a_trainer_keeps_its_helpers(self):
         """https://github.com/KempnerInstitute/KempnerForge/issues/177, https://github.com/allenai/olmoearth_pretrain/pull/604."""
-        self.check(
-            f"{wrapper} {RUN} train {it}"
-            for it in HELPERS
-            for wrapper in ("", f"{RUN} launch tree")
-        )
+        self.check(f"{wrapper} {RUN} train {it}" for it in HELPERS for wrapper in ("", f"{RUN} launch tree"))
 
     def test_a_launcher_neither_ends_the_loaders_nor_cuts_the_save_short(self):
         """https://github.com/pytorch/pytorch/issues/119856, https://github.com/pytorch/pytorch/issues/68258."""
@@ -77,37 +63,22 @@ class StopSignal(ClusterTest):
         self.check(it.format(THREADED) for it in ["{}", *SCRIPTS])
 
     def test_a_trap_can_save(self):
-        polls = (
-            "(echo ready; until [ -e stop ]; do sleep 0.1; done; sleep 4; echo saved 1)"
-        )
-        self.check(
-            [
-                "trap 'echo saved 1' TERM; sh -c 'echo ready; exec sleep 600'",
-                f"trap 'touch stop; wait' TERM; {polls} & wait",
-            ]
-        )
+        polls = "(echo ready; until [ -e stop ]; do sleep 0.1; done; sleep 4; echo saved 1)"
+        self.check(["trap 'echo saved 1' TERM; sh -c 'echo ready; exec sleep 600'", f"trap 'touch stop; wait' TERM; {polls} & wait"])
 
     def test_a_program_that_gets_no_signal_is_named(self):
-        self.check(
-            [f"trap 'sleep 17; exit' TERM; {RUN} train fork & wait"],
-            "pass the signal on to it",
-        )
+        self.check([f"trap 'sleep 17; exit' TERM; {RUN} train fork & wait"], "pass the signal on to it")
 
     def test_a_held_launcher_is_killed_after_the_grace_period(self):
         script = "trap : TERM; echo ready; while :; do sleep 1; done"
-        job = self.cluster.submit(
-            "--grace", "3s", "--", "timeout", "-k", 1, 600, "sh", "-c", script
-        )
+        job = self.cluster.submit("--grace", "3s", "--", "timeout", "-k", 1, 600, "sh", "-c", script)
         self.cluster.wait_for_output(job, "ready")
         self.cluster.drigs("cancel", job)
         self.cluster.wait_for_state(job, "CANCELLED")
 
     def test_a_file_that_a_forwarded_signal_cuts_is_not_stored(self):
         writer = "exec 3>$DRIGS_CHECKPOINT_DIR/model.bin; echo ready; while :; do echo >&3; sleep 0.1; done"
-        [job] = self.cancel(
-            [f"trap 'sleep 0.5; kill $!; exit 143' TERM; sh -c '{writer}' & wait"],
-            "--checkpoint-sync",
-        ).values()
+        [job] = self.cancel([f"trap 'sleep 0.5; kill $!; exit 143' TERM; sh -c '{writer}' & wait"], "--checkpoint-sync").values()
         self.assertIn("seems unfinished", self.cluster.drigs("logs", job).stdout)
 
     def test_a_closed_save_is_stored_whatever_the_exit_code(self):
@@ -115,11 +86,4 @@ class StopSignal(ClusterTest):
             script = f"yes | head -c 2M >$DRIGS_CHECKPOINT_DIR/last.pkl; exit {code}"
             job = self.cluster.submit("--checkpoint-sync", "--", "sh", "-c", script)
             self.cluster.wait_for_state(job, "FAILED")
-            self.assertEqual(
-                len(
-                    self.cluster.drigs(
-                        "cp", "--checkpoint", f"{job}:last.pkl", "-"
-                    ).stdout
-                ),
-                2 << 20,
-            )
+            self.assertEqual(len(self.cluster.drigs("cp", "--checkpoint", f"{job}:last.pkl", "-").stdout), 2 << 20)

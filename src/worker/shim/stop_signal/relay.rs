@@ -52,13 +52,19 @@ pub enum Report {
 struct Member {
     process: Process,
     calls_left: u32,
+    has_received: bool,
     waiting_since: Option<Instant>,
 }
 
 impl Relay {
     pub fn new(signal: Signal, plan: Plan, processes: impl Iterator<Item = Process>) -> Relay {
         let members = processes
-            .map(|process| Member { process, calls_left: 0, waiting_since: None })
+            .map(|process| Member {
+                process,
+                calls_left: 0,
+                has_received: false,
+                waiting_since: None,
+            })
             .collect();
         let (threads, cancelled, awaited, held, writers, killer) = Default::default();
         Relay { signal, plan, members, threads, cancelled, awaited, held, writers, killer }
@@ -145,7 +151,12 @@ impl Relay {
         match event {
             Event::Signal(it) if it == self.signal.as_raw() => {
                 self.plan.raise(index, State::Signalled);
-                if thread.0 != self.members[index].process.pid && self.signal_main_thread(index) {
+                // A later one may be the program's own signal to that thread.
+                let is_first = !std::mem::replace(&mut self.members[index].has_received, true);
+                if is_first
+                    && thread.0 != self.members[index].process.pid
+                    && self.signal_main_thread(index)
+                {
                     return thread.resume(Event::Other, calls_left > 0);
                 }
             }
