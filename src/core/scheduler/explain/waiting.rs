@@ -285,7 +285,7 @@ impl Waiting<'_> {
         let mut holders: Vec<(Timestamp, WorkerId, Allocation)> = workers
             .filter(|(_, obstacle)| matches!(obstacle, Obstacle::Busy(_)))
             .flat_map(|(id, _)| {
-                allocations(state, view, id).into_iter().map(move |held| (id, held))
+                allocations(state, self.reasons.view, id).into_iter().map(move |held| (id, held))
             })
             .map(|(id, held)| (held.deadline.until(now).unwrap_or(Timestamp(u64::MAX)), id, held))
             .filter(|(.., held)| !wants_gpus || !held.resources.gpus.is_empty())
