@@ -97,7 +97,7 @@ impl Capacity {
             // The state counts only the memory of slices.
             for Allocation { resources, .. } in allocations(state, view, id) {
                 memory = memory - resources.declared_vram.min(unified_memory);
-                excess_memory = excess_memory + resources.excess_memory;
+                excess_memory += resources.excess_memory;
             }
         }
         Some(Capacity {
@@ -205,7 +205,7 @@ impl Capacity {
     pub fn allocate(&mut self, resources: &Resources) {
         self.cpus = self.cpus - resources.cpus;
         self.memory = self.memory - self.memory_of(resources);
-        self.excess_memory = self.excess_memory + resources.excess_memory;
+        self.excess_memory += resources.excess_memory;
         for index in resources.gpus.iter() {
             let gpu = &mut self.gpus[index];
             gpu.free = resources.share.map_or(Bytes(0), |share| gpu.free - share);
