@@ -42,7 +42,7 @@ class Isolation(MachinesTest):
         script = "#!/bin/sh\n[ $TMPDIR = /tmp ] || mkdir $TMPDIR/empty; echo started; sleep 900\n"
         ann.run("sh", "-ec", "cat >job.sh; chmod +x job.sh", input=script)
         # With TMPDIR=/tmp, the script's copy has a directory there.
-        variants = ("--checkpoint-sync", "-e TMPDIR=/tmp/chosen", "-e TMPDIR=/tmp", "-e TMPDIR=/tmp --setup true")
+        variants = ("", "-e TMPDIR=/tmp/chosen", "-e TMPDIR=/tmp", "-e TMPDIR=/tmp --setup true")
         jobs = [ann.submit(*it.split(), "job.sh") for it in variants]
         for job in jobs:
             ann.wait_for_output(job, "started")
