@@ -175,6 +175,13 @@ class InJob(StepTest):
         self.cluster.drigs("cancel", job)
         self.wait_for_files("saved.0", "saved.1")
 
+    def test_a_tasks_launcher_cannot_shorten_the_grace_period(self):
+        task = 'trap "sleep 3; touch saved.$SLURM_PROCID; exit" TERM; touch up.$SLURM_PROCID; await never'
+        job = self.submit("-N2", f"trap 'touch trapped' TERM; srun timeout -k 1 600 bash -c '{task}'")
+        self.wait_for_files("up.0", "up.1")
+        self.cluster.run("scancel", job)
+        self.wait_for_files("saved.0", "saved.1", "trapped")
+
     def test_scancel_kills_a_single_step(self):
         script = """
             srun --overlap bash -c 'touch first; await go' & first=$!; await first
