@@ -74,16 +74,15 @@ impl Memory {
         self.ledger.last()
     }
 
-    /// Returns each job's `oom_score_adj`. Any process of the cause goes first. The others are equal, except that a job which
-    /// suddenly grows, or holds more beyond its request, goes earlier.
-    pub fn scores(&self) -> BTreeMap<AttemptId, u64> {
-        let (cause, share) = (self.ledger.cause(), |amount| amount * MAX_SCORE / self.budget());
-        let score = |(attempt, job): (&AttemptId, &Use)| {
-            let sum = EQUAL_SCORE + share(job.held.saturating_sub(job.request)) / 40;
-            let score = sum.saturating_sub(share(job.held)).max(1);
-            (*attempt, if cause == Some(*attempt) { MAX_SCORE } else { score })
-        };
-        self.jobs.iter().map(score).into_map()
+    /// Returns the `oom_score_adj` of a job whose largest process holds `largest`. Any process of the cause goes first. The other jobs
+    /// are equal, except that one which suddenly grows, or holds more beyond its request, goes earlier.
+    pub fn score(&self, attempt: AttemptId, largest: u64) -> u64 {
+        if self.ledger.cause() == Some(attempt) {
+            return MAX_SCORE;
+        }
+        let share = |amount| amount * MAX_SCORE / self.budget();
+        let excess = self.jobs.get(&attempt).map_or(0, |it| it.held.saturating_sub(it.request));
+        (EQUAL_SCORE + share(excess) / 40).saturating_sub(share(largest)).max(1)
     }
 
     /// Returns the job to stop before unified memory runs out, which would freeze the machine instead of killing a process.

@@ -27,6 +27,7 @@ pub struct Sampler {
 
 struct Entry {
     job: Job,
+    /// The score by the job's total, when its processes last got theirs.
     score: u64,
     /// When Docker was last asked for the job's container.
     asked_at: BootTime,
@@ -55,13 +56,12 @@ impl Sampler {
             let cost = thread_cpu_time().saturating_sub(began);
 
             let mut state = self.memory.lock();
-            state.record(BootTime::now(), available, uses);
-            let (scores, measured, victim) =
-                (state.scores(), state.measured(), state.take_victim());
+            state.record(BootTime::now(), available, uses.clone());
+            let (measured, victim) = (state.measured(), state.take_victim());
             let (free, outside) = state.last().map_or((0, 0), |it| (it.free, it.outside));
             drop(state);
             for (id, entry) in &mut jobs {
-                scores.get(id).inspect(|it| entry.set_score(**it));
+                uses.get(id).inspect(|it| self.set_score(entry, it.held));
             }
             if *self.measured.borrow() != measured {
                 self.measured.send_replace(measured);
@@ -92,17 +92,20 @@ impl Sampler {
         }
         Some(entry)
     }
-}
 
-impl Entry {
     /// New processes inherit the score. One that is setuid, or has ended, refuses it.
-    fn set_score(&mut self, score: u64) {
-        if self.score.abs_diff(score) < SCORE_STEP {
+    fn set_score(&self, entry: &mut Entry, held: u64) {
+        let score_for = |largest| self.memory.lock().score(entry.job.launch.attempt, largest);
+        let by_total = score_for(held);
+        if entry.score.abs_diff(by_total) < SCORE_STEP {
             return;
         }
-        for process in self.job.processes() {
-            self.score = score;
-            let _ = fs::write(process.proc_dir().join("oom_score_adj"), score.to_string());
+        let processes = entry.job.processes();
+        let largest = processes.iter().map(|it| memory::of_processes(&[*it])).max();
+        let score = score_for(largest.unwrap_or(0)).to_string();
+        for process in processes {
+            entry.score = by_total;
+            let _ = fs::write(process.proc_dir().join("oom_score_adj"), &score);
         }
     }
 }

@@ -161,10 +161,10 @@ fn the_kernel_kills_the_cause_and_a_bounded_job_that_fits_never_fails() {
             let uses = held.iter().map(|(id, held)| (*id, Use { held: *held, ..Use::default() }));
             memory.record(*at, *free, uses.collect());
         }
-        let (scores, last) = (memory.scores(), samples.last().unwrap());
+        let last = samples.last().unwrap();
         let badness = |job: usize| {
             let process = last.held.get(&id(job))? / scenario.jobs[job].processes;
-            Some((scores[&id(job)] + process * 1000 / SIZE, job))
+            Some((memory.score(id(job), process) + process * 1000 / SIZE, job))
         };
         if seed.is_multiple_of(2) && scenario.person.is_none() {
             let killed = (0..scenario.jobs.len()).filter_map(badness).max().unwrap();
@@ -211,14 +211,14 @@ fn only_a_job_whose_end_helps_is_stopped() {
 #[test]
 fn a_job_within_its_request_is_not_the_cause() {
     let mut memory = machine(100 * G);
-    memory.record(BootTime(0), 100 * G, BTreeMap::new());
+    memory.record(BootTime(0), 90 * G, BTreeMap::new());
     let uses = [(80, 85), (8, 1)].map(|(held, request)| Use {
         held: held * G,
         request: request * G,
         kills: 0,
     });
     memory.record(BootTime(1000), 2 * G, (0..).map(id).zip(uses).collect());
-    assert!(memory.scores()[&id(0)] + 800 < memory.scores()[&id(1)]);
+    assert!(memory.score(id(0), 80 * G) + 800 < memory.score(id(1), G));
     assert_eq!(memory.measured().outside, Bytes(6 * G));
     assert_eq!(memory.measured().excess, [(id(1), Bytes(7 * G))].into());
     assert!(memory.take_victim().is_none(), "the kernel decides when");
