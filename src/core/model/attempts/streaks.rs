@@ -36,6 +36,8 @@ pub(crate) struct Streak {
     /// The time of the last failure that counted.
     at: Timestamp,
     failed_trials: u32,
+    /// The newest job that has waited at the start of a pause.
+    newest: Option<JobId>,
     /// The successes in a row on other workers, of tasks that were placed after the first pause began.
     successes_elsewhere: u32,
     stage: Stage,
@@ -180,6 +182,7 @@ impl Streak {
             since: Timestamp(0),
             at: Timestamp(0),
             failed_trials: 0,
+            newest: None,
             successes_elsewhere: 0,
             stage: Stage::Counting,
         }
@@ -234,8 +237,15 @@ impl Streak {
             let waiting = Vec::from_iter(waiting);
             // A person who debugs submits one job at a time.
             let counts = was_trial && (!waiting.is_empty() || self.successes_elsewhere > 0);
-            self.failed_trials = self.failed_trials.saturating_add(counts.into());
-            self.stage = Stage::Paused(waiting.get(self.trial_position(waiting.len())).copied());
+            // While jobs are still being submitted, the end of the queue has had no trial.
+            let last = waiting.last().copied();
+            let untried = last.filter(|_| last > self.newest && self.successes_elsewhere == 0);
+            self.newest = self.newest.max(last);
+            if counts && (untried.is_none() || self.failed_trials == 0) {
+                self.failed_trials = self.failed_trials.saturating_add(1);
+            }
+            let spread = waiting.get(self.trial_position(waiting.len())).copied();
+            self.stage = Stage::Paused(untried.or(spread));
         }
     }
 

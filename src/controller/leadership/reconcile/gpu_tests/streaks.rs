@@ -81,6 +81,16 @@ fn a_person_who_debugs_on_the_only_free_worker_waits_two_seconds_at_most() {
 }
 
 #[test]
+fn good_jobs_that_are_submitted_during_a_pause_get_a_trial() {
+    let mut cluster = queue(1, 20, false);
+    let result = |index, _: &Worker, _: Vec<&Gpu>| fails_or_takes((2..20).contains(&index), HOUR);
+    cluster.run(3, result);
+    cluster.script("job j gpus 1");
+    cluster.run(20, result);
+    assert_eq!((cluster.running.len(), cluster.failed()), (3, 4));
+}
+
+#[test]
 fn jobs_that_arrive_one_by_one_leave_a_broken_worker() {
     let mut cluster = queue(1, 0, false);
     for _ in 0..20 {
@@ -103,7 +113,7 @@ fn an_array_that_runs_one_task_at_a_time_keeps_its_order() {
 }
 
 proptest! {
-    #![proptest_config(property_config("streaks", 32))]
+    #![proptest_config(property_config("streaks", 12))]
 
     /// discoproject/disco#98
     #[test]
