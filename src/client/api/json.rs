@@ -162,9 +162,7 @@ impl Compound {
     fn set_field(&mut self, key: Name, value: Value) {
         let is_added = matches!(
             (self.type_name, key),
-            ("TaskView", "parameters" | "results")
-                | ("StatusView", "problems")
-                | ("GpuView", "foreign_programs")
+            ("TaskView", "parameters" | "results") | ("StatusView", "problems")
         );
         if is_added && !self.format.standard_keys {
             return;

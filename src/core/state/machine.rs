@@ -137,9 +137,6 @@ pub struct Counters {
     #[serde(default, skip_serializing_if = "is_default")]
     #[doc(hidden)]
     pub time_shifts: super::TimeShifts,
-    #[serde(default, skip_serializing_if = "is_default")]
-    #[doc(hidden)]
-    pub streaks: crate::model::Streaks,
 }
 
 impl Counters {

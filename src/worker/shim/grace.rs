@@ -10,7 +10,7 @@ use super::{
     stop_signal::{self, Delivery},
 };
 use crate::data::attempt_dir::{AttemptDir, Launch};
-use crate::system::process::Process;
+use crate::system::{clock::BootTime, process::Process};
 
 /// Interval between checks whether the processes in a stopping container have exited.
 const CONTAINER_INTERVAL: Duration = Duration::from_millis(50);
@@ -26,20 +26,23 @@ pub struct Grace {
 }
 
 impl Grace {
-    /// Sends the stop signal. `marks` allows a [stop marker](AttemptDir::stop_marker).
+    /// Sends the stop signal. `deadline` is the end of the job's lease.
     pub fn begin(
         launch: &Launch,
         signal: Signal,
-        dir: &AttemptDir,
-        marks: bool,
+        deadline: Option<BootTime>,
+        marks: Option<&AttemptDir>,
         steps: &mut StepListener,
     ) -> Grace {
         // If the container is out of reach, Docker's client passes the signal to its main process.
         let init = Scope::of(launch).container_init().filter(|it| it.signal(Signal::STOP).is_ok());
         let reaper = init.map_or(std::process::id().cast_signed(), |it| it.pid);
-        let marks = marks && launch.checkpoints.is_some();
+        // A late SIGCONT would undo the pause at the end of the lease.
+        let waits_for_wrappers = deadline
+            .is_none_or(|at| at.since(BootTime::now()).to_duration() > stop_signal::MAX_DURATION);
+        let marks = marks.filter(|_| launch.checkpoints.is_some());
         steps.stop(signal);
-        let delivery = Delivery { signal, reaper, dir, marks };
+        let delivery = Delivery { signal, reaper, waits_for_wrappers, marks };
         Grace { init, _pipes: stop_signal::send(&delivery, || stop_signal::below(reaper)) }
     }
 

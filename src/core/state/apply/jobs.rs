@@ -175,7 +175,6 @@ impl State {
             id,
             Job { hold: None, refusals: None, findings: None, preferred, fallback, ..job.clone() },
         );
-        self.forget_streaks(id);
         Ok(vec![Event::JobReleased(id)])
     }
 
