@@ -64,7 +64,10 @@ async fn count(root: &Path, spec: fn(String) -> JobSpec, jobs_each: u64) -> anyh
     Ok(text.rsplit_once("summary:").context("the profile has no summary")?.1.trim().parse()?)
 }
 
-/// Makes `PR_GET_AUXV` fail in this thread's children. Under Valgrind it names a vDSO that is not mapped, and rustix would crash.
+/// Keeps the controller from crashing under Valgrind, with a seccomp filter on this thread and the processes that it starts.
+///
+/// rustix asks the kernel for the address of the vDSO with `prctl(PR_GET_AUXV)`, but Valgrind has unmapped that address. The filter
+/// makes the call fail, so rustix reads `/proc/self/auxv`, which Valgrind corrects.
 #[expect(unsafe_code, reason = "seccomp has no safe wrapper")]
 fn hide_auxiliary_vector() -> std::io::Result<()> {
     const PR_GET_AUXV: u32 = 0x4155_5856;
