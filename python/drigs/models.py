@@ -270,6 +270,15 @@ class Job:
 
 
 @dataclass(frozen=True)
+class ForeignProgram:
+    """A program that uses a GPU outside DRIGS."""
+
+    account: str
+    program: str
+    since: datetime
+
+
+@dataclass(frozen=True)
 class ComputeDevice:
     device_id: str
     device_type: DeviceType
@@ -288,6 +297,7 @@ class ComputeDevice:
     state: DeviceState = DeviceState.HEALTHY
     reason: str | None = None
     held_by: list[str] = field(default_factory=list)
+    foreign_programs: list[ForeignProgram] = field(default_factory=list)
 
 
 @dataclass(frozen=True)

@@ -38,7 +38,9 @@
 /// - 22: a task that finds no disk space tries each worker, and then waits. An attempt that gives way says to whom. A shutdown or a
 ///   jump of the clock does not count towards the retention period, and an expiry is an event.
 /// - 23: every write has an idempotency key, and cluster time can be set back. A lab records its users' writes and revoked logins.
-pub const FEATURE_LEVEL: u32 = 23;
+/// - 24: jobs avoid a worker only if the work that fails quickly on it runs elsewhere, and separate jobs do so as arrays do.
+///   A task that finds too little memory or disk while it runs is run again a limited number of times.
+pub const FEATURE_LEVEL: u32 = 24;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
 /// applies each entry under the same rules.
@@ -148,3 +150,5 @@ pub const CLOCK_RESET_LEVEL: u32 = 23;
 pub const REBUILDS_LEVEL: u32 = 23;
 /// First feature level at which the expiry of files that only a worker has is an event.
 pub const EXPIRY_EVENTS: u32 = 23;
+/// First feature level with the rules for finding the cause of a failure that [`FEATURE_LEVEL`] lists.
+pub const BLAME_LEVEL: u32 = 24;

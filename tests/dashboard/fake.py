@@ -93,6 +93,7 @@ class Cluster:
         for gpu in gpus[-4:]:
             gpu.update(state="OFFLINE", utilization_pct=None, temperature_celsius=None, power_usage_watts=None)
         gpus[17].update(foreign_memory_bytes=9 * GIB, available_memory_bytes=max(gpus[17]["available_memory_bytes"] - 9 * GIB, 0), used_memory_bytes=max(gpus[17]["used_memory_bytes"], 9 * GIB))
+        gpus[17]["foreign_programs"] = [{"account": "ada", "program": HOSTILE, "since": "2026-01-05T09:30:00.000Z"}]
         return gpus
 
     def make_workers(self):

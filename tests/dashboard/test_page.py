@@ -198,6 +198,10 @@ class Page(unittest.TestCase):
         self.open("gpus?worker=desk")
         self.page.sees("Unavailable")
 
+    def test_a_program_outside_drigs_is_named_as_text(self):
+        self.open("gpus")
+        self.page.sees(f"ada's {fake.HOSTILE} since")
+
     def test_worker_states_have_their_standard_names(self):
         for state, name in {"SILENT": "unreachable", "UNWELL": "unhealthy"}.items():
             self.cluster.workers[3].update(state=state)

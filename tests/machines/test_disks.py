@@ -49,17 +49,39 @@ class Disks(MachinesTest):
         self.assertEqual(a.log.read_text().count("controller started"), 1)
 
     def test_a_stopped_job_keeps_its_files_if_others_fill_the_disk(self):
-        script = "mkdir out; echo best >out/best; echo saved; until [ -e /tmp/go ]; do sleep 0.2; done; fallocate -l 70M next; sleep 600"
+        script = "mkdir out; echo best >out/best; echo saved; until [ -e /tmp/go ]; do sleep 0.2; done; fallocate -l 76M next || :; sleep 600"
         job = self.ann.submit(*WITH_RESULTS, "--", "sh", "-ec", script)
         self.ann.wait_for_output(job, "saved")
         self.a.shell("fallocate -l $(($(df -m --output=avail /var/lib | tail -1) - 75))M /var/lib/videos; sleep 1; touch /tmp/go")
-        self.ann.wait_for_state(job, "FAILED")
-        self.assertRegex(" ".join(self.ann.drigs("explain", job).stdout.split()), "DISK_FULL.*files remain on worker a")
+        self.ann.wait_for_state(job, "QUEUED")
+        self.assertIn("this uses no retry", self.ann.drigs("logs", job).stdout)
         # An eviction that began after the job was archived has ended once it has deleted this.
         chunk = "/var/lib/drigs/worker/cache/owner/chunk"
         for _ in range(2):
             self.a.shell(f"mkdir -p $(dirname {chunk}); echo x >{chunk}; while [ -e {chunk} ]; do sleep 0.2; done")
         self.assertEqual(self.ann.drigs("cp", "--from", "worker", f"{job}:out/best", "-").stdout, "best\n")
+
+    def test_a_rotating_checkpoint_outlives_a_job_that_fills_another_directory(self):
+        self.a.shell("mkdir -m 1777 /var/lib/scratch")
+        script = "until [ -e /tmp/go ]; do fallocate -l 90M new; sleep 0.5; mv new last; echo saved $((n += 1)); sleep 0.5; done"
+        careful = self.ann.submit("--files", "code", "--", "sh", "-ec", script)
+        self.ann.wait_for_output(careful, "saved 3")
+        self.stopped("cd /var/lib/scratch; trap 'rm *; exit' TERM; while :; do { head -c 10M /dev/zero; sleep 0.2; } >$((n += 1)); done")
+        self.a.shell("touch /tmp/go")
+        self.ann.wait_for_state(careful, "COMPLETED")
+
+    def test_a_full_disk_of_homes_holds_back_only_the_jobs_that_use_it(self):
+        a, pat = self.a, self.a.add_user("pat")
+        a.shell("cp -a /home /tmp/home; mount -t tmpfs -o size=100M,mode=755 homes /home; cp -a /tmp/home /; pkill -of '^[^ ]*drigs worker'")
+        a.shell("fallocate -l 92M /home/pat/thesis")
+        self.assertIn("will start", a.wait_for_problem("space", "a")["cause"])
+        a.shell("fallocate -l 99M /home/pat/thesis")
+        a.wait_for_status("jobs that use it need")
+        waiting = pat.submit("--", "true")
+        self.ann.wait_for_state(self.ann.submit("--", "false"), "FAILED")
+        wait_for("the job to wait", lambda: "waits for disk space" in pat.drigs("explain", waiting).stdout)
+        a.shell("rm /home/pat/thesis")
+        pat.wait_for_state(waiting, "COMPLETED")
 
     def test_the_disk_is_watched_during_a_slow_eviction(self):
         # Opening this lock blocks every eviction.

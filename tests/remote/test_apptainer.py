@@ -62,6 +62,13 @@ class Apptainer(ApptainerTest):
         self.cluster.wait_for_output(job, "saved")
         self.assertEqual(self.cluster.drigs("logs", job).stdout.count("got"), 1)
 
+    def test_a_launcher_cannot_shorten_the_grace_period(self):
+        program = 'trap "sleep 3; kill \\$! && echo saved" TERM; sleep 600 & echo ready; wait'
+        job = self.submit(*on(self.own), *sh(f"trap 'kill $!; sleep 1; kill -9 $!' TERM; /bin/sh -c '{program}' & wait"))
+        self.cluster.wait_for_output(job, "ready")
+        self.cluster.drigs("cancel", job)
+        self.cluster.wait_for_output(job, "saved")
+
     def test_one_pull_for_each_user(self):
         """Concurrent pulls corrupt Apptainer's own cache (apptainer/singularity#3634, nextflow-io/nextflow#1210)."""
         image, layer = self.push("popular", {"app/popular": ""})

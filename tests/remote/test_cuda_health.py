@@ -45,7 +45,7 @@ class DriverTest(ClusterTest):
 class Checks(DriverTest):
     def test_definite_errors_quarantine_until_cuda_starts_again(self):
         driver = self.machine([card(), card()])
-        for code in 34, 100, 802, 803, 804:
+        for code in 3, 34, 100, 802, 803, 804:
             driver.install(faults={"cuInit": {"code": code}})
             driver.wait_for("QQ", f"error {code})")
         for code in 46, 102, 214, 220:
@@ -54,6 +54,29 @@ class Checks(DriverTest):
         driver.set()
         driver.wait_for("HH")
 
+    def test_an_unknown_error_quarantines_until_a_check_passes(self):
+        """ollama/ollama#8638, Project-HAMi/HAMi#264"""
+        driver = self.machine([card()], faults={"cuInit": {"code": 2}})
+        self.wait_for_problem(driver, "stays in service")
+        driver.install(faults={"cuInit": {"code": 999}})
+        driver.wait_for("Q", "modprobe nvidia_uvm")
+        driver.install(faults={CONTEXT: {"code": 2}})
+        self.cluster.drigs("run", *on(driver.worker), "--", "sleep", 3)
+        driver.wait_for("Q", "modprobe nvidia_uvm")
+        driver.install()
+        self.use(driver, 1)
+
+    def test_the_check_loads_a_missing_module_as_root(self):
+        """NixOS/nixpkgs#334180"""
+
+        def prepare(driver):
+            driver.worker.shell(PRIVATE_FILES.format(driver.worker.dir / "etc"))
+            (driver.dir / "no-uvm").touch()
+
+        driver = self.machine([card()], "--run-as", "per-user", prepare=prepare)
+        self.use(driver, 1, token=self.cluster.token("eve"))
+        self.assertNotIn("999", self.cluster.drigs("events", "--worker", driver.worker.name).stdout)
+
     def test_modes(self):
         """A fabric that is "not supported" is no fault (leptonai/gpud#1147, #1206); one that is stuck is (NVIDIA/NVSentinel#883)."""
         exclusive = card(compute_mode=3, processes=[{"pid": 77, "ghost": True, "memory": 1 << 20}])
@@ -61,7 +84,7 @@ class Checks(DriverTest):
         self.use(driver, 5)
         driver.wait_for("QHHHHH", "nvidia-smi -c DEFAULT")
         self.assertNotIn("may not start", self.problems(driver))
-        driver.install(faults={"cuInit": {"code": 999}})
+        driver.install(faults={CONTEXT: {"code": 999}})
         driver.wait_for("QHHHQQ", "nvidia-fabricmanager")
 
     def test_a_doubt_is_only_a_warning(self):
@@ -175,11 +198,28 @@ class Administration(DriverTest):
 
     def test_a_worker_that_fails_an_array_is_avoided_and_listed(self):
         bad, _ = self.machine([card(gib=16)]), self.machine([card()])
-        script = f'[ "$DRIGS_WORKER_ID" != {bad.worker.name} ] && sleep 600'
-        job = self.cluster.submit("-l", f"test={self.id()[-40:]}", "-G", 1, "-a", "0-23", "--", "sh", "-c", script)
+        script = f'[ "$DRIGS_WORKER_ID" != {bad.worker.name} ] && sleep 4'
+        job = self.cluster.submit("-l", f"test={self.id()[-40:]}", "-G", 1, "-a", "0-99", "--", "sh", "-c", script)
         self.wait_for_problem(bad, f"job {job} avoids it")
         self.use(bad, 1)
-        self.assertEqual(self.cluster.json("inspect", job)["tasks"]["failed"], 3)
+        self.assertLessEqual(self.cluster.json("inspect", job)["tasks"]["failed"], 7)
+
+    def test_programs_outside_drigs_are_named_without_arguments(self):
+        cluster, driver = self.cluster, self.machine([card()])
+        code = (
+            "import os, sys, time; open('/proc/self/comm', 'w').write(sys.argv[1]); "
+            f"open(f'{driver.dir}/procs/{{os.getpid()}}', 'w').write('0 ' + sys.argv[2]); os.setuid(65534); time.sleep(600)"
+        )
+        for name, gib in ("pt_main_thread", 4), ("pt_main_thread", 4), ("a\x1b[2J hunter2", 6):
+            cluster.spawn(*driver.worker.prefix, "/usr/bin/python3", "-c", code, name, gib << 30, "--key=hunter2")
+        expected = [("nobody", Path("/usr/bin/python3").resolve().name), ("nobody", "a?[2J")]
+        wait_for(driver.views, lambda: [(it["account"], it["program"]) for it in driver.views()[0]["foreign_programs"]] == expected)
+        job = cluster.submit(*on(driver.worker), "-G", 1, "--", "true")
+        for command in ["gpus"], ["explain", job]:
+            shown = " ".join(cluster.drigs(*command).stdout.split())
+            self.assertIn("nobody's a?[2J since ", shown)
+            self.assertNotIn("hunter2", shown)
+        self.assertNotIn("foreign_programs", cluster.drigs("gpus", "-o", "csv").stdout)
 
     def test_nccl_conf_wins_over_the_default_but_not_over_the_job(self):
         worker = self.machine([card()], prepare=lambda it: it.worker.shell(PRIVATE_FILES.format(it.worker.dir / "etc"))).worker
@@ -215,6 +255,15 @@ class SelfTest(DriverTest):
         for line in ("skipped card gpu-0 is in use", *each, "ok vram-limit", "ok sweeper"):
             self.assertIn(line, report)
         self.assertEqual(driver.contexts(0), before)
+
+    def test_mps_may_enforce_the_share(self):
+        def start_mps(driver):
+            driver.worker.env["CUDA_MPS_PIPE_DIRECTORY"] = str(driver.dir)
+            (driver.dir / "control").touch()
+
+        report = self.report(self.machine([card()], prepare=start_mps))
+        self.assertRegex(report, "ok vram-limit .* by MPS")
+        self.assertNotRegex(report, "(?m)^error")
 
     def test_faults_are_reported(self):
         driver = self.machine([card(), card()], "--vram-guard", "off")

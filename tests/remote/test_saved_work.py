@@ -14,6 +14,7 @@ WRAPPERS = {
     "pipeline": "{} | cat | cat",
     "session": "setsid {} & wait",
     "trap": "trap : TERM; {}; :",
+    "deadline": "trap 'kill $!; sleep 1; kill -9 $!' TERM; {} & wait",
 }
 RESUMES = """mkdir -p out; echo $DRIGS_ATTEMPT >>out/log; [ $DRIGS_ATTEMPT = 1 ] || exit 0
     echo best >out/best.pt; ln -s $PWD/out/best.pt out/link; echo '{"best": 1}' >$DRIGS_RESULTS_FILE; exit 1"""

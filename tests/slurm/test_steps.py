@@ -175,6 +175,13 @@ class InJob(StepTest):
         self.cluster.drigs("cancel", job)
         self.wait_for_files("saved.0", "saved.1")
 
+    def test_a_tasks_launcher_cannot_shorten_the_grace_period(self):
+        task = 'trap "sleep 3; touch saved.$SLURM_PROCID; exit" TERM; touch up.$SLURM_PROCID; await never'
+        job = self.submit("-N2", f"trap 'touch trapped' TERM; srun timeout -k 1 600 bash -c '{task}'")
+        self.wait_for_files("up.0", "up.1")
+        self.cluster.run("scancel", job)
+        self.wait_for_files("saved.0", "saved.1", "trapped")
+
     def test_scancel_kills_a_single_step(self):
         script = """
             srun --overlap bash -c 'touch first; await go' & first=$!; await first
@@ -205,7 +212,10 @@ class InJob(StepTest):
     def test_the_memory_of_a_step_is_limited_and_not_protected(self):
         (self.cluster.cwd / "client.py").write_text(UNACKNOWLEDGING_CLIENT)
         script = f"{sys.executable} client.py; srun sh -c 'cat /proc/$PPID/oom_score_adj'"
-        self.assertEqual(self.batch("-n1", script), ["disconnected", "500"])
+        result, score = self.batch("-n1", script)
+        self.assertEqual(result, "disconnected")
+        # The worker may have raised it to the job's score.
+        self.assertGreaterEqual(int(score), 500)
 
     def test_a_process_outside_the_job_must_go_through_a_controller(self):
         (self.cluster.cwd / "client.py").write_text(UNACKNOWLEDGING_CLIENT)

@@ -5,6 +5,7 @@ export HOME=/root
 # Prints a command that holds $1 of memory for $2 seconds.
 hold() { echo "dd if=/dev/zero bs=$1 count=1 2>/dev/null | { head -c 1 >/dev/null; echo loaded; sleep $2; }"; }
 has_ended() { prints 'COMPLETED|FAILED' drigs explain "$1"; }
+jobs_unit() { systemctl list-units --plain | awk '/DRIGS jobs/ { print $1 }'; }
 careful_job_is_unharmed() { pgrep -f '^dd .*bs=500M' && prints RUNNING drigs explain "$(<careful)" && [ "$(drigs logs "$(<careful)")" = loaded ]; }
 
 init_gives_the_jobs_limits() {
@@ -46,6 +47,43 @@ job_leaves_no_shared_memory() {
     wait_until eval '[ -z "$(find /tmp /dev/shm -name left)" ]'
 }
 
+job_reads_its_limits() {
+    job=$(submit --mem 64M -- sh -ec 'cd /sys/fs/cgroup$(cut -d: -f3 /proc/self/cgroup); cat memory.max ../memory.max pids.max cpu.max')
+    completes "$job"
+    prints "^$((128 << 20))$" drigs logs "$job"
+}
+
+# https://github.com/awslabs/awsome-distributed-ai/pull/1165
+needrestart_leaves_the_jobs_and_their_limits() {
+    unit=$(jobs_unit) worker=$(worker_pid) libc=/usr/lib/x86_64-linux-gnu/libc.so.6
+    main=$(systemctl show --value -p MainPID "$unit")
+    cp -p $libc $libc.new
+    mv $libc.new $libc
+    echo '$nrconf{blacklist_rc} = [qr(^guest-test)];' >/etc/needrestart/conf.d/test.conf
+    prints "$unit" needrestart -l -b
+    needrestart -l -r a
+    wait_until worker_is_new "$worker"
+    [ "$(systemctl show --value -p MainPID "$unit")" = "$main" ]
+    job_reads_its_limits
+    careful_job_is_unharmed
+}
+
+# As after `pkill sleep`.
+limits_outlast_the_main_process_of_the_jobs_service() {
+    unit=$(jobs_unit)
+    running=$(submit -- sh -c 'echo started; sleep 9000')
+    wait_until prints started drigs logs "$running"
+    kill "$(systemctl show --value -p MainPID "$unit")"
+    job_reads_its_limits
+    restart_worker
+    job_reads_its_limits
+    [ "$(drigs logs "$running")" = started ]
+    drigs cancel "$running"
+    wait_until test ! -e "/sys/fs/cgroup/system.slice/$unit"
+    job_reads_its_limits
+    systemctl is-active "$unit"
+}
+
 job_runs_again_after_the_reboot() {
     wait_until worker_has_joined
     wait_until pgrep -f '^dd .*bs=500M'
@@ -64,10 +102,13 @@ first_boot() {
     run_test job_without_a_request_loses_its_memory_first
     run_test job_cannot_take_all_processes
     run_test job_leaves_no_shared_memory
+    run_test job_reads_its_limits
+    run_test needrestart_leaves_the_jobs_and_their_limits
 }
 
 second_boot() {
     run_test job_runs_again_after_the_reboot
     run_test limits_and_jobs_outlast_restarts_of_the_agent
+    run_test limits_outlast_the_main_process_of_the_jobs_service
     run_test leaving_stops_the_service_of_the_jobs
 }

@@ -5,6 +5,7 @@ use clap::Args;
 use super::withhold::withheld_for;
 use crate::{Cell, Failure, Screen, Session, Table, Watch};
 use drigs_client::api::GpuView;
+use drigs_core::model::ForeignProgram;
 
 #[derive(Args, Clone, Debug)]
 pub struct GpusArgs {
@@ -67,6 +68,10 @@ fn table(gpus: &[GpuView], screen: &Screen<'_>) -> String {
             Cell::health(withheld_for(gpu).map_or(&gpu.state, |_| "WITHHELD"), "HEALTHY")
         })
         .column("~HELD BY", |gpu| gpu.held_by.join(","))
+        .when(gpus.iter().any(|gpu| !gpu.foreign_programs.is_empty()))
+        .column("OUTSIDE DRIGS", |gpu| {
+            ForeignProgram::describe(&gpu.foreign_programs, &|at| screen.time(at))
+        })
         .when(gpus.iter().any(|gpu| gpu.vram_guard.as_deref() == Some("UNENFORCED")))
         .column("VRAM GUARD", |gpu| Cell::optional(gpu.vram_guard.as_ref()))
         .when(screen.is_wide())

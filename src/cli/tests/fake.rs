@@ -441,6 +441,7 @@ impl Api for Fake {
             held_by: held_by.iter().map(|it| (*it).to_owned()).collect(),
             used_memory_bytes: Some(Bytes::from_gib(held_by.len() as u64 * 70)),
             foreign_memory_bytes: Some(Bytes(0)),
+            foreign_programs: Vec::new(),
             utilization_percent: Some(97).filter(|_| !held_by.is_empty()),
             temperature_celsius: None,
             power_watts: Some(300),

@@ -162,7 +162,9 @@ impl Compound {
     fn set_field(&mut self, key: Name, value: Value) {
         let is_added = matches!(
             (self.type_name, key),
-            ("TaskView", "parameters" | "results") | ("StatusView", "problems")
+            ("TaskView", "parameters" | "results")
+                | ("StatusView", "problems")
+                | ("GpuView", "foreign_programs")
         );
         if is_added && !self.format.standard_keys {
             return;

@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use super::error::Position;
 use drigs_core::model::{
-    AttemptId, BlobKey, BlobRef, Bytes, Capabilities, ComputeCapability, Grant, Isolation, JobId,
-    JobSpec, MilliCpus, Queue, Results, TaskState, Timestamp, TokenName, Usage, UsageBy, UserName,
-    WaitReason, is_default,
+    AttemptId, BlobKey, BlobRef, Bytes, Capabilities, ComputeCapability, ForeignProgram, Grant,
+    Isolation, JobId, JobSpec, MilliCpus, Queue, Results, TaskState, Timestamp, TokenName, Usage,
+    UsageBy, UserName, WaitReason, is_default,
 };
 
 /// A summary of a job.
@@ -215,6 +215,10 @@ pub struct GpuView {
     /// Whether jobs that share this GPU are held to their VRAM limits: ENFORCED, or UNENFORCED with the cause in the `reason`
     /// field.
     pub vram_guard: Option<String>,
+    /// The programs outside DRIGS that use the most VRAM, largest first.
+    #[serde(default)]
+    #[doc(hidden)]
+    pub foreign_programs: Vec<ForeignProgram>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -17,12 +17,12 @@ use crate::api::{
 use drigs_core::model::{
     Array, Assignment, AssignmentStamp, Assignments, AttemptId, Backend, Bytes, Capabilities,
     Checkpoint, ComputeCapability, Container, Dependency, DependencyKind, Distribution, EndReason,
-    Ending, Epoch, Explanation, Files, Gpu, GpuGrant, GpuHealth, GpuRequest, GpuUsage, GpuUuid,
-    Grant, IdempotencyKey, Isolation, JobId, JobSpec, Launcher, Layout, LostAfter, Master,
-    MilliCpus, Millis, Notice, Policy, Pull, Queue, QueueName, Request, Reservation, Retry,
-    RetryCause, Role, Rules, Settings, Slice, Stop, Tail, TaskId, TaskState, Timestamp,
-    TokenChange, TokenHash, TokenName, Usage, UsageBy, UserName, UserRule, VramGuard, WaitReason,
-    WorkerId, WorkerName,
+    Ending, Epoch, Explanation, Files, ForeignProgram, Gpu, GpuGrant, GpuHealth, GpuRequest,
+    GpuUsage, GpuUuid, Grant, IdempotencyKey, Isolation, JobId, JobSpec, Launcher, Layout,
+    LostAfter, Master, MilliCpus, Millis, Notice, Policy, Pull, Queue, QueueName, Request,
+    Reservation, Retry, RetryCause, Role, Rules, Settings, Slice, Stop, Tail, TaskId, TaskState,
+    Timestamp, TokenChange, TokenHash, TokenName, Usage, UsageBy, UserName, UserRule, VramGuard,
+    WaitReason, WorkerId, WorkerName,
 };
 use drigs_core::state::RegisterWorker;
 
@@ -358,6 +358,7 @@ pub fn gpu_view() -> GpuView {
         held_by: vec!["12.3.2".into()],
         used_memory_bytes: Some(Bytes(2)),
         foreign_memory_bytes: Some(Bytes(1)),
+        foreign_programs: vec![foreign_program()],
         utilization_percent: Some(50),
         temperature_celsius: Some(60),
         power_watts: Some(300),
@@ -365,11 +366,16 @@ pub fn gpu_view() -> GpuView {
     }
 }
 
+fn foreign_program() -> ForeignProgram {
+    ForeignProgram { account: "ann".into(), program: "python3".into(), since: Timestamp(7) }
+}
+
 pub fn gpu_usage() -> GpuUsage {
     GpuUsage {
         gpu: "GPU-1".into(),
         used: Bytes(2),
         foreign: Bytes(1),
+        foreign_programs: vec![foreign_program()],
         desktop: Bytes(1),
         reserved: Bytes(3),
         utilization: Some(50),

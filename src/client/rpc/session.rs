@@ -120,6 +120,12 @@ pub struct Report {
     /// Like `deleted`, for files that have reached the age limit.
     #[doc(hidden)]
     pub expired: Vec<AttemptId>,
+    /// The part of the offered memory that processes outside DRIGS hold.
+    #[doc(hidden)]
+    pub outside_memory: Bytes,
+    /// The memory that attempts hold beyond their requests.
+    #[doc(hidden)]
+    pub excess_memory: Vec<(AttemptId, Bytes)>,
 }
 
 /// A message from a controller to a worker.

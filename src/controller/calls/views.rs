@@ -36,6 +36,8 @@ pub fn scheduler_view(state: &State, term: Option<&Term>, now: Timestamp) -> Vie
             unwell: BTreeMap::new(),
             low_disk: BTreeMap::new(),
             vram: Arc::default(),
+            memory: Arc::default(),
+            foreign_programs: BTreeMap::new(),
             countdowns: BTreeMap::new(),
             idle: BTreeMap::new(),
             in_touch: state
@@ -366,6 +368,7 @@ fn gpu(
         held_by: holders.into_iter().map(|(attempt, _)| attempt.to_string()).collect(),
         used_memory_bytes: usage.map(|usage| usage.used),
         foreign_memory_bytes: usage.map(|usage| usage.foreign),
+        foreign_programs: usage.map(|it| it.foreign_programs.clone()).unwrap_or_default(),
         utilization_percent: usage.and_then(|usage| usage.utilization),
         temperature_celsius: usage.and_then(|usage| usage.temperature),
         power_watts: usage.and_then(|usage| usage.power),

@@ -103,6 +103,8 @@ pub fn view(state: &State, leases: &Leases, now: Timestamp) -> View {
         leading_since: leases.leading_since(),
         lease: leases.lease().length,
         vram: leases.readings.vram().clone(),
+        memory: leases.readings.memory.clone(),
+        foreign_programs: Default::default(),
         countdowns: awaited.map(|(id, worker)| (*id, leases.countdown(*id, worker))).into_map(),
         idle: autoscaler::idle(state, &leases.traffic, now),
     }

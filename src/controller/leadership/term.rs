@@ -21,7 +21,7 @@ use crate::{
 };
 use drigs_client::{api::services::TrafficReport, rpc::session::Report};
 use drigs_core::model::{Collect as _, Millis, Timestamp, WorkerId};
-use drigs_core::scheduler::preparation::Preparations;
+use drigs_core::scheduler::{MeasuredMemory, preparation::Preparations};
 use drigs_core::state::{Command, Outcome};
 
 /// One period in which this controller is the leader, starting when its first log entry commits. All worker sessions close when
@@ -132,7 +132,10 @@ impl Term {
 
     /// Records the health, GPU usage and enforced resource limits that `worker` reported.
     pub fn record_health(&self, worker: WorkerId, report: &Report) {
+        let excess = report.excess_memory.iter().take(report.attempts.len()).copied().into_map();
+        let memory = MeasuredMemory { outside: report.outside_memory, excess };
         self.change_leases(|leases| {
+            leases.readings.record_memory(worker, memory);
             leases.readings.record_health(worker, report.unwell.clone());
             leases.readings.record_problems(worker, &report.problems);
             leases.readings.record_gpus(worker, &report.usage, report.gpu_trouble.as_ref());

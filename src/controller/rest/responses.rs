@@ -179,6 +179,16 @@ pub struct Worker {
     pub devices: Vec<Device>,
 }
 
+/// A program that uses a GPU outside DRIGS.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct ForeignProgram {
+    pub account: String,
+    /// The program's name, without arguments. Its user can choose any text.
+    pub program: String,
+    /// Since when it uses the GPU, in RFC 3339 format.
+    pub since: String,
+}
+
 /// A GPU.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct Device {
@@ -198,6 +208,8 @@ pub struct Device {
     pub used_memory_bytes: Option<u64>,
     /// VRAM used by processes that belong to no job.
     pub foreign_memory_bytes: Option<u64>,
+    /// Up to three programs that belong to no job, with the largest first.
+    pub foreign_programs: Vec<ForeignProgram>,
     /// GPU utilization in percent; 0 if the driver does not report it.
     pub utilization_pct: f64,
     pub temperature_celsius: Option<f64>,
@@ -398,6 +410,11 @@ fn health(state: &str) -> &'static str {
 
 impl From<GpuView> for Device {
     fn from(gpu: GpuView) -> Device {
+        let programs = gpu.foreign_programs.into_iter().map(|it| ForeignProgram {
+            account: it.account,
+            program: it.program,
+            since: rfc3339(it.since.0),
+        });
         Device {
             device_id: gpu.device_id,
             worker: gpu.worker,
@@ -409,6 +426,7 @@ impl From<GpuView> for Device {
             available_memory_bytes: gpu.available_memory_bytes.0,
             used_memory_bytes: gpu.used_memory_bytes.map(|it| it.0),
             foreign_memory_bytes: gpu.foreign_memory_bytes.map(|it| it.0),
+            foreign_programs: programs.collect(),
             utilization_pct: gpu.utilization_percent.map_or(0.0, f64::from),
             temperature_celsius: gpu.temperature_celsius.map(f64::from),
             power_usage_watts: gpu.power_watts.map(f64::from),

@@ -2,8 +2,10 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use drigs_core::model::{Bytes, GpuUsage, GpuUuid, Isolation, Problem, ProblemKind, WorkerId};
-use drigs_core::scheduler::MeasuredVram;
+use drigs_core::model::{
+    Bytes, ForeignProgram, GpuUsage, GpuUuid, Isolation, Problem, ProblemKind, WorkerId,
+};
+use drigs_core::scheduler::{MeasuredMemory, MeasuredVram};
 
 /// The latest report of each worker during one term.
 #[derive(Clone, Debug, Default)]
@@ -19,6 +21,7 @@ pub struct Readings {
     /// The measured VRAM use of each GPU, as input for the scheduler. It is rounded, so that small changes do not trigger
     /// rescheduling.
     vram: Arc<BTreeMap<GpuUuid, MeasuredVram>>,
+    pub(crate) memory: Arc<BTreeMap<WorkerId, MeasuredMemory>>,
 }
 
 /// VRAM measurements are rounded down to a multiple of this many bytes, so that small changes do not trigger rescheduling.
@@ -51,6 +54,14 @@ impl Readings {
     /// Returns [`View::low_disk`](drigs_core::scheduler::View::low_disk).
     pub(crate) fn low_disk(&self) -> impl Iterator<Item = (WorkerId, &String)> {
         self.problems().filter(|(_, it)| it.is(ProblemKind::Disk)).map(|(id, it)| (id, &it.cause))
+    }
+
+    pub(crate) fn record_memory(&mut self, worker: WorkerId, measured: MeasuredMemory) {
+        if *self.memory.get(&worker).unwrap_or(&MeasuredMemory::default()) != measured {
+            let all = Arc::make_mut(&mut self.memory);
+            all.insert(worker, measured);
+            all.retain(|_, it| *it != MeasuredMemory::default());
+        }
     }
 
     /// Records which resource limits `worker` enforces on its jobs.
@@ -102,6 +113,12 @@ impl Readings {
         self.usage.get(&worker).map_or(&[], |usage| usage)
     }
 
+    pub(crate) fn foreign_programs(&self) -> BTreeMap<GpuUuid, Vec<ForeignProgram>> {
+        let all = self.usage.values().flat_map(|it| it.iter());
+        let held = all.filter(|it| !it.foreign_programs.is_empty());
+        held.map(|it| (it.gpu.clone(), it.foreign_programs.clone())).collect()
+    }
+
     pub fn gpu_trouble(&self, worker: WorkerId) -> Option<&str> {
         self.gpu_trouble.get(&worker).map(String::as_str)
     }
@@ -139,6 +156,7 @@ mod tests {
                 gpu: gpu.clone(),
                 used,
                 foreign: Bytes::from_gib(2),
+                foreign_programs: Vec::new(),
                 desktop: Bytes::from_gib(1),
                 reserved: Bytes::from_mib(450),
                 utilization: None,

@@ -24,7 +24,8 @@ const MAX_REFUSALS: usize = 3;
 const MAX_CUDA_CODE: usize = 8;
 const REFUSED: &str = "avoided after a start failure";
 const FAILS_QUICKLY: &str =
-    "avoided for now, because several of the job's tasks failed there quickly";
+    "avoided for now, because tasks like this one failed there quickly, and run elsewhere";
+const ON_TRIAL: &str = "tried with one task at a time, because several like this one failed there quickly; `drigs release JOB` ends that";
 const NOT_PREFERRED: &str = "not known to have the job's directory and Python environment";
 const LACKS_DATA: &str = "not known to have the job's datasets";
 
@@ -45,7 +46,8 @@ pub(super) fn restrictions(
     let takes_any =
         matches!(job.spec.request.gpus, GpuRequest { count: 1.., model: None, memory: None, .. });
     let small = small_size(state).filter(|_| takes_any);
-    if small.is_none() && !may_avoid(job) {
+    let paused = paused_workers(state, id, job, now);
+    if small.is_none() && !may_avoid(job) && paused.is_empty() {
         return Default::default();
     }
     let refusers = refusers(job);
@@ -55,8 +57,10 @@ pub(super) fn restrictions(
     if small.is_some() && infeasible_class(state, &class).is_some() {
         class.gpus.small = None;
     }
-    let failing = job.findings.iter().flat_map(|it| it.quick_failures.avoided(now));
-    avoid_if_possible(state, &mut class, failing.map(|(id, _)| id), FAILS_QUICKLY);
+    for reason in [FAILS_QUICKLY, ON_TRIAL] {
+        let workers = paused.iter().filter(|it| it.2 == reason).map(|it| it.0);
+        avoid_if_possible(state, &mut class, workers, reason);
+    }
     if let Some(preferred) = &job.preferred {
         let is_other = |id: &WorkerId| !u32::try_from(id.0).is_ok_and(|it| preferred.contains(it));
         let reason =
@@ -69,6 +73,38 @@ pub(super) fn restrictions(
         );
     }
     (class.avoided, class.gpus)
+}
+
+/// Returns the workers that a job avoids because of quick failures, each with the end of that, and the reason.
+pub(super) fn paused_workers(
+    state: &State,
+    id: JobId,
+    job: &Job,
+    now: Timestamp,
+) -> Vec<(WorkerId, Timestamp, &'static str)> {
+    let own = job.findings.iter().flat_map(|it| it.quick_failures.avoided(now));
+    let own = own.map(|(worker, end)| (worker, end, FAILS_QUICKLY));
+    let pauses = state.counters.streaks.of_job(id, job).map(|it| it.pause()).map(|it| {
+        (it.worker, it.end_for(id, job), if it.is_blamed { FAILS_QUICKLY } else { ON_TRIAL })
+    });
+    own.chain(pauses).filter(|(_, end, _)| *end > now).collect()
+}
+
+/// If a placement of `task` is a worker's [trial](crate::model::Streaks), returns the task to place instead. An array that runs one
+/// task at a time keeps its order.
+pub(super) fn trial_task(
+    state: &State,
+    (task, job): (TaskId, &Job),
+    slices: &[Slice],
+    now: Timestamp,
+) -> Option<TaskId> {
+    let [slice] = slices else { return None };
+    let mut streaks = state.counters.streaks.of_job(task.job, job);
+    let streak = streaks.find(|it| it.worker == slice.worker && it.awaits_trial(now))?;
+    let may_reorder = job.spec.array.as_ref().is_some_and(|it| it.max_running != Some(1));
+    let ready = job.ready_tasks();
+    let index = ready.iter().nth(streak.trial_position(ready.len() as usize));
+    Some(TaskId { index: index.filter(|_| may_reorder).unwrap_or(task.index), ..task })
 }
 
 /// Whether the job has a record that can make it avoid workers.
@@ -99,12 +135,13 @@ fn avoid_if_possible(
     }
 }
 
-/// Returns the workers that running jobs avoid because of [quick failures](crate::model::QuickFailures), each with one such job.
+/// Returns the workers that are blamed for [quick failures](crate::model::Streaks), each with a running job that avoids it.
 pub fn failing_workers(state: &State, now: Timestamp) -> BTreeMap<WorkerName, JobId> {
     let running = state.workers.keys().flat_map(|id| state.attempts_on(*id));
     let mut found = BTreeMap::new();
     for id in running.map(|it| it.task.job).into_set() {
-        let Some(job) = state.jobs.get(&id).filter(|it| it.findings.is_some()) else { continue };
+        let is_affected = |job: &&Job| !paused_workers(state, id, job, now).is_empty();
+        let Some(job) = state.jobs.get(&id).filter(is_affected) else { continue };
         let (avoided, _) = restrictions(state, id, job, now);
         found.extend(avoided.into_iter().filter(|it| it.1 == FAILS_QUICKLY).map(|it| (it.0, id)));
     }

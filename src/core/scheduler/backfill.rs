@@ -18,7 +18,7 @@ use super::{
     gang::{Requests, network, part_requests},
     lending::MAX_DELAY,
 };
-use crate::model::{Collect as _, GpuSet, Job, JobId, Timestamp};
+use crate::model::{Bytes, Collect as _, GpuSet, Job, JobId, Timestamp};
 
 /// Future capacity that the scheduler reserves for one waiting job.
 #[derive(Debug)]
@@ -39,6 +39,8 @@ struct StartEstimate {
     future: Capacity,
     request: NodeRequest,
     eligible: GpuSet,
+    /// The most memory that a running attempt holds beyond its request.
+    largest_excess: Bytes,
 }
 
 impl Reservation {
@@ -141,7 +143,7 @@ impl Reservation {
     pub fn permits(&self, slot: Slot, resources: &Resources, until: Option<Timestamp>) -> bool {
         self.estimates.get(&slot).filter(|_| !self.starts_after(until)).is_none_or(|estimate| {
             let mut future = estimate.future.clone();
-            future.allocate(resources);
+            future.allocate(&estimate.expected(resources));
             future.fits(&estimate.request, estimate.eligible)
         })
     }
@@ -150,8 +152,17 @@ impl Reservation {
     /// the waiting job starts, its resources no longer count as free at that start time.
     pub fn allocate(&mut self, slot: Slot, resources: &Resources, until: Option<Timestamp>) {
         if !self.starts_after(until) {
-            self.estimates.entry(slot).and_modify(|it| it.future.allocate(resources));
+            self.estimates.entry(slot).and_modify(|it| it.future.allocate(&it.expected(resources)));
         }
+    }
+}
+
+impl StartEstimate {
+    /// Assumes that a task without a memory request will be like the running ones. Otherwise a series of such tasks could keep the
+    /// memory from the waiting job for ever.
+    fn expected(&self, resources: &Resources) -> Resources {
+        let excess_memory = if resources.memory.0 == 0 { self.largest_excess } else { Bytes(0) };
+        Resources { excess_memory, ..*resources }
     }
 }
 
@@ -208,5 +219,6 @@ fn estimate_start(
             }
         }
     }
-    Some(StartEstimate { slot, at, ends_awaited, future, request, eligible })
+    let largest_excess = held.iter().map(|(_, it)| it.excess_memory).max().unwrap_or_default();
+    Some(StartEstimate { slot, at, ends_awaited, future, request, eligible, largest_excess })
 }

@@ -18,7 +18,11 @@ pub(super) struct Capacity {
     pub id: WorkerId,
     pub epoch: Epoch,
     pub cpus: MilliCpus,
+    /// The memory that is not allocated. See also [`Capacity::free_memory`].
     pub memory: Bytes,
+    /// The two parts of [`MeasuredMemory`](super::MeasuredMemory).
+    pub outside_memory: Bytes,
+    pub excess_memory: Bytes,
     /// The capacity of each GPU, in the order in which the worker lists them. A quarantined GPU has zero free and zero total
     /// VRAM.
     pub gpus: Vec<GpuCapacity>,
@@ -48,6 +52,8 @@ pub(super) struct GpuCapacity {
 pub(super) struct Resources {
     pub cpus: MilliCpus,
     pub memory: Bytes,
+    /// What a running task holds beyond `memory`.
+    pub excess_memory: Bytes,
     pub gpus: GpuSet,
     /// The task's VRAM share on each of its GPUs, or `None` if it uses whole GPUs.
     pub share: Option<Bytes>,
@@ -86,16 +92,21 @@ impl Capacity {
             GpuCapacity { free: left, total: gpu.memory, allocated, others, desktop, reserved }
         });
         let (mut memory, unified_memory) = (free.memory, unified_memory(worker));
-        if unified_memory > Bytes(0) {
+        let (measured, mut excess_memory) = (view.memory.get(&id), Bytes(0));
+        if unified_memory > Bytes(0) || measured.is_some_and(|it| !it.excess.is_empty()) {
             // The state counts only the memory of slices.
-            let vram = allocations(state, id).into_iter().map(|it| it.resources.declared_vram);
-            memory = vram.fold(memory, |left, vram| left - vram);
+            for Allocation { resources, .. } in allocations(state, view, id) {
+                memory = memory - resources.declared_vram.min(unified_memory);
+                excess_memory += resources.excess_memory;
+            }
         }
         Some(Capacity {
             id,
             epoch: worker.epoch,
             cpus: free.cpus,
             memory,
+            outside_memory: measured.map_or(Bytes(0), |it| it.outside),
+            excess_memory,
             gpus: gpus.collect(),
             total_cpus: worker.cpus,
             total_memory: worker.memory,
@@ -113,6 +124,8 @@ impl Capacity {
             epoch,
             cpus,
             memory,
+            outside_memory: Bytes(0),
+            excess_memory: Bytes(0),
             gpus,
             total_cpus: cpus,
             total_memory: memory,
@@ -123,12 +136,13 @@ impl Capacity {
     /// Returns the capacity that the worker would have if nothing at all ran on it. Quarantined GPUs stay excluded.
     pub fn idle(&self) -> Capacity {
         let gpus = self.gpus.iter().map(|it| GpuCapacity::idle(it.total)).collect();
-        Capacity { cpus: self.total_cpus, memory: self.total_memory, gpus, ..*self }
+        let (cpus, memory) = (self.total_cpus, self.total_memory);
+        Capacity { cpus, memory, outside_memory: Bytes(0), excess_memory: Bytes(0), gpus, ..*self }
     }
 
-    /// Returns the worker's capacity once all jobs have ended. VRAM of processes outside DRIGS stays in use.
+    /// Returns the worker's capacity once all jobs have ended. What processes outside DRIGS hold stays in use.
     pub fn without_jobs(&self) -> Capacity {
-        let mut capacity = self.idle();
+        let mut capacity = Capacity { outside_memory: self.outside_memory, ..self.idle() };
         for (gpu, now) in capacity.gpus.iter_mut().zip(&self.gpus) {
             let free = now.total - now.reserved - now.others;
             *gpu = GpuCapacity { free, allocated: Bytes(0), ..*now };
@@ -139,6 +153,11 @@ impl Capacity {
     /// Narrows a set of GPUs that suit a request to those that are free enough to be allocated now.
     pub fn usable(&self, request: &Request, eligible: GpuSet) -> GpuSet {
         eligible.iter().filter(|index| self.gpus[*index].can_allocate(request)).collect()
+    }
+
+    /// Returns the memory that is neither allocated nor in use.
+    pub fn free_memory(&self) -> Bytes {
+        self.memory - self.outside_memory - self.excess_memory
     }
 
     /// Returns [`Request::memory_on`] for this worker.
@@ -158,7 +177,7 @@ impl Capacity {
     /// Returns the first usable GPUs, as many as the request needs, or `None` if the request does not fit on this worker now.
     pub fn first_fit(&self, request: &NodeRequest, eligible: GpuSet) -> Option<GpuSet> {
         let fits_host = request.cpus <= self.cpus
-            && self.memory_for(request) <= self.memory
+            && self.memory_for(request) <= self.free_memory()
             && (!request.exclusive || self.cpus == self.total_cpus)
             && (!request.all_memory || self.memory == self.total_memory);
         if !fits_host {
@@ -179,12 +198,14 @@ impl Capacity {
     /// Resets the free resources to those of another copy of the same worker's capacity.
     pub fn copy_free_from(&mut self, other: &Capacity) {
         (self.cpus, self.memory) = (other.cpus, other.memory);
+        (self.outside_memory, self.excess_memory) = (other.outside_memory, other.excess_memory);
         self.gpus.copy_from_slice(&other.gpus);
     }
 
     pub fn allocate(&mut self, resources: &Resources) {
         self.cpus = self.cpus - resources.cpus;
         self.memory = self.memory - self.memory_of(resources);
+        self.excess_memory += resources.excess_memory;
         for index in resources.gpus.iter() {
             let gpu = &mut self.gpus[index];
             gpu.free = resources.share.map_or(Bytes(0), |share| gpu.free - share);
@@ -196,6 +217,7 @@ impl Capacity {
     pub fn release(&mut self, resources: &Resources) {
         self.cpus = (self.cpus + resources.cpus).min(self.total_cpus);
         self.memory = (self.memory + self.memory_of(resources)).min(self.total_memory);
+        self.excess_memory = self.excess_memory - resources.excess_memory;
         for index in resources.gpus.iter() {
             let gpu = &mut self.gpus[index];
             let share = resources.share.unwrap_or(gpu.total);
@@ -261,6 +283,7 @@ impl Resources {
         Resources {
             cpus: request.cpus,
             memory: request.memory,
+            excess_memory: Bytes(0),
             gpus,
             share: request.gpu_share(),
             declared_vram: request.declared_vram(),
@@ -306,6 +329,7 @@ impl Resources {
         Resources {
             cpus: slice.cpus,
             memory: slice.memory,
+            excess_memory: Bytes(0),
             gpus: slice.gpus.iter().filter_map(index).collect(),
             share,
             declared_vram: share.unwrap_or(request.declared_vram()),
@@ -314,18 +338,22 @@ impl Resources {
 }
 
 /// Returns the resources that each attempt holds on a worker. Attempts that are only queued there hold none and are omitted.
-pub(super) fn allocations(state: &State, id: WorkerId) -> Vec<Allocation> {
+pub(super) fn allocations(state: &State, view: &View, id: WorkerId) -> Vec<Allocation> {
     let Some(worker) = state.workers.get(&id) else { return Vec::new() };
     let allocation = |attempt_id: AttemptId| {
         let attempt = state.live_attempt(attempt_id).filter(|attempt| !attempt.prefetched)?;
         let part = attempt.part_on(id).filter(|part| part.is_allocated())?;
         let job = state.jobs.get(&attempt_id.task.job)?;
+        let excess = view.memory.get(&id).and_then(|it| it.excess.get(&attempt_id));
         Some(Allocation {
             attempt: attempt_id,
             nodes: attempt.parts.len(),
             queue: job.spec.queue.clone(),
             user: job.user.clone(),
-            resources: Resources::from_slice(&part.slice, worker, &job.spec.request),
+            resources: Resources {
+                excess_memory: excess.map_or(Bytes(0), |it| worker.memory.min(*it)),
+                ..Resources::from_slice(&part.slice, worker, &job.spec.request)
+            },
             deadline: attempt.deadline(&job.spec),
             grace: job.spec.max_stop_time(),
             lender: attempt.lender.filter(|_| job.spec.preemptible),

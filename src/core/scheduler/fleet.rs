@@ -131,7 +131,7 @@ impl Fleet {
     /// Returns a worker's allocations, excluding the placements of this round.
     pub fn allocations(&self, state: &State, slot: Slot) -> &[Allocation] {
         let node = &self.nodes[slot];
-        node.allocations.get_or_init(|| allocations(state, node.capacity.id))
+        node.allocations.get_or_init(|| allocations(state, &self.last_view, node.capacity.id))
     }
 
     pub fn set_worker_types(&mut self, type_of: impl Fn(WorkerId) -> Option<WorkerType>) {
@@ -159,7 +159,8 @@ impl Fleet {
         let last = &self.last_view;
         let same_workers = last.in_touch == view.in_touch
             && last.unwell == view.unwell
-            && last.low_disk == view.low_disk;
+            && last.low_disk == view.low_disk
+            && last.memory == view.memory;
         if same_workers && Arc::ptr_eq(&last.vram, &view.vram) {
             return;
         }
@@ -170,6 +171,8 @@ impl Fleet {
                 |id: &&WorkerId| last.unwell.contains_key(id) != view.unwell.contains_key(id);
             stale.extend(last.unwell.keys().chain(view.unwell.keys()).filter(flipped));
             stale.extend(last.low_disk.keys().chain(view.low_disk.keys()));
+            let differs = |id: &&WorkerId| last.memory.get(id) != view.memory.get(id);
+            stale.extend(last.memory.keys().chain(view.memory.keys()).filter(differs));
         }
         if !Arc::ptr_eq(&last.vram, &view.vram) {
             for gpu in changed_gpus(&last.vram, &view.vram) {

@@ -132,7 +132,7 @@ pub(super) fn spread_gpus(
         for (slot, capacity, usable) in capacities {
             let mut parts = (1..=usable.len().min(missing)).map(|it| scale_request(request, it));
             let fits = |it: &NodeRequest| {
-                it.cpus <= capacity.cpus && capacity.memory_for(it) <= capacity.memory
+                it.cpus <= capacity.cpus && capacity.memory_for(it) <= capacity.free_memory()
             };
             let Some(part) = parts.rfind(fits) else { continue };
             let gpus = part.gpus.count as usize;

@@ -51,7 +51,7 @@ pub use self::explain::{explain, explain_with};
 pub use self::fair_share::standings;
 pub use self::feasibility::Destinations;
 pub use self::infeasible::{beyond_quota, infeasible};
-pub use self::plan::{Countdown, MeasuredVram, Plan, Reserved, View};
+pub use self::plan::{Countdown, MeasuredMemory, MeasuredVram, Plan, Reserved, View};
 pub use self::planner::Planner;
 pub use self::reason::Reasons;
 pub use self::start_estimates::{Scenario, StartEstimates};

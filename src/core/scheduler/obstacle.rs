@@ -141,10 +141,16 @@ fn missing(capacity: &Capacity, worker: &Worker, class: &JobClass) -> Vec<String
     if *cpus > capacity.cpus {
         missing.push(format!("insufficient CPUs ({cpus} requested, {} free)", capacity.cpus));
     }
-    let memory = capacity.memory_for(request);
-    if memory > capacity.memory {
+    let (memory, free) = (capacity.memory_for(request), capacity.free_memory());
+    if memory > free {
         let kind = if worker.has_unified_memory() { "unified memory" } else { "memory" };
-        missing.push(format!("insufficient {kind} ({memory} requested, {} free)", capacity.memory));
+        let uses = [
+            (capacity.outside_memory, "outside DRIGS"),
+            (capacity.excess_memory, "by jobs beyond their requests"),
+        ];
+        let uses = uses.iter().filter(|(amount, _)| amount.0 > 0);
+        let uses = String::from_iter(uses.map(|(amount, by)| format!(", {amount} in use {by}")));
+        missing.push(format!("insufficient {kind} ({memory} requested, {free} free{uses})"));
     }
     if class.request.exclusive && capacity.cpus < capacity.total_cpus {
         missing

@@ -6,7 +6,8 @@ use std::{
 };
 
 use crate::model::{
-    AttemptId, Bytes, GpuUuid, JobId, Millis, Placement, Timestamp, WaitReason, Worker, WorkerId,
+    AttemptId, Bytes, ForeignProgram, GpuUuid, JobId, Millis, Placement, Timestamp, WaitReason,
+    Worker, WorkerId,
 };
 
 /// Scheduler inputs that are known only to the leader, and are not part of the replicated state.
@@ -26,6 +27,10 @@ pub struct View {
     /// Measured VRAM usage of each GPU. On a GPU without a measurement, jobs are assumed to use exactly the VRAM that they
     /// requested.
     pub vram: Arc<BTreeMap<GpuUuid, MeasuredVram>>,
+    /// The programs outside DRIGS on each GPU. Only `drigs explain` uses it.
+    pub foreign_programs: BTreeMap<GpuUuid, Vec<ForeignProgram>>,
+    /// Has the workers on which memory is in use without being allocated.
+    pub memory: Arc<BTreeMap<WorkerId, MeasuredMemory>>,
     /// The countdown of each unreachable worker that has attempts. Only `drigs explain` uses it.
     pub countdowns: BTreeMap<WorkerId, Countdown>,
     /// The attempts of models that have no request, and may go to sleep for a waiting job, each with the time of its last use.
@@ -43,6 +48,15 @@ pub struct Countdown {
     pub unfenced: BTreeSet<u64>,
     /// The unfenced renewers that have left the cluster, and so can no longer be fenced.
     pub removed: BTreeSet<u64>,
+}
+
+/// The part of a worker's memory that is in use, although no job has requested it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MeasuredMemory {
+    /// What processes outside DRIGS hold.
+    pub outside: Bytes,
+    /// What attempts hold beyond their requests.
+    pub excess: BTreeMap<AttemptId, Bytes>,
 }
 
 /// VRAM in use on one GPU.

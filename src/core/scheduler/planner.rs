@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    model::{JobId, PlacementRule, Policy, Queue, QueueOrder},
+    model::{Collect as _, JobId, Pause, PlacementRule, Policy, Queue, QueueOrder, Work},
     scheduler::{
         Plan, View,
         context::Context,
@@ -37,6 +37,8 @@ pub struct Planner {
     classes_in_use: usize,
     /// Whether the cluster had a [small](small_size) GPU in the last round. The class of any job can then depend on the workers.
     had_small_gpus: bool,
+    /// The pauses that the classes of the waiting jobs reflect.
+    pauses: BTreeSet<Pause>,
     /// Allocated resources per queue and user. Present only with fair sharing, quotas or guarantees.
     ledger: Option<Ledger>,
     /// Estimates of the jobs' remaining run times. Present only if the policy orders jobs by remaining GPU time.
@@ -91,6 +93,7 @@ impl Planner {
     pub(super) fn load(&mut self, state: &State, view: &View) {
         self.bookmark = Some(state.bookmark());
         self.fleet.save_view(view);
+        self.pauses = state.counters.streaks.pauses().into_set();
         self.had_small_gpus = small_size(state).is_some();
         for id in state.workers.keys() {
             self.fleet.reload(state, view, *id, Change::Config);
@@ -184,9 +187,20 @@ impl Planner {
                 depend_on_workers.extend(state.pending());
             }
         }
+        depend_on_workers.extend(self.refresh_pauses(state));
         for id in depend_on_workers.into_iter().chain(self.subqueues.due(view.now)) {
             self.reload_job(state, view, id);
         }
+    }
+
+    /// Returns the waiting jobs whose pauses have changed.
+    fn refresh_pauses(&mut self, state: &State) -> Vec<JobId> {
+        let old = std::mem::replace(&mut self.pauses, state.counters.streaks.pauses().into_set());
+        let changed = old.symmetric_difference(&self.pauses).map(|it| it.work).into_set();
+        let has_changed = |id: &JobId| {
+            state.jobs.get(id).is_some_and(|job| changed.contains(&Work::of(*id, job)))
+        };
+        if changed.is_empty() { Vec::new() } else { state.pending().filter(has_changed).collect() }
     }
 
     fn rebuild(&mut self, state: &State, view: &View) {

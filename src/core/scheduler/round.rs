@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     Plan,
+    avoidance::trial_task,
     backfill::Reservation,
     capacity::Resources,
     class::ClassId,
@@ -272,8 +273,12 @@ impl<'a> Round<'a> {
             });
         }
         assign_ranks(&mut slices, &job.spec);
-        cx.push(candidate, task, slices, false, lender.or(overtaken));
-        Ok(())
+        let trial = trial_task(cx.state, (task, job), &slices, cx.view.now);
+        let placed = cx.placed.get(&task.job);
+        let other = trial.filter(|it| placed.is_none_or(|placed| !placed.contains(&it.index)));
+        cx.push(candidate, other.unwrap_or(task), slices, false, lender.or(overtaken));
+        // Further tasks wait for the next round, in which they avoid the worker on trial.
+        trial.map_or(Ok(()), |_| Err(WaitReason::Starting))
     }
 
     /// Returns the waiting job that a placement would delay if the task's command started late.

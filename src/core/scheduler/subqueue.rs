@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     model::{Job, JobId, Millis, QueueName, TaskStatus, Timestamp, UserName, WaitReason},
     scheduler::{
-        avoidance::{depends_on_room, may_avoid},
+        avoidance::{depends_on_room, may_avoid, paused_workers},
         class::ClassId,
         group::{Group, Privileges},
         hosts::ClassCache,
@@ -151,10 +151,10 @@ impl Subqueues {
         self.refused.remove(&id);
         self.refused_widely.remove(&id);
         self.expiries.remove(&id);
-        if let Some(job) = job.filter(|job| may_avoid(job) && wait_state.is_some()) {
-            let periods = job.findings.iter().flat_map(|it| it.quick_failures.avoided(now));
-            self.expiries.extend(periods.map(|(_, until)| (id, until)).min());
-            self.refused.insert(id);
+        if let Some(job) = job.filter(|_| wait_state.is_some()) {
+            let paused = paused_workers(state, id, job, now);
+            self.expiries.extend(paused.iter().map(|(_, end, _)| (id, *end)).min());
+            self.refused.extend((may_avoid(job) || !paused.is_empty()).then_some(id));
             self.refused_widely.extend(depends_on_room(job).then_some(id));
         }
         let old = match wait_state {

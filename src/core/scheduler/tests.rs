@@ -65,6 +65,7 @@ struct Fixture {
     unhealthy: BTreeMap<WorkerId, String>,
     low_disk: BTreeMap<WorkerId, String>,
     vram: BTreeMap<GpuUuid, MeasuredVram>,
+    memory: BTreeMap<WorkerId, super::MeasuredMemory>,
     planner: RefCell<Planner>,
 }
 
@@ -93,6 +94,13 @@ impl Fixture {
         let bytes = |text| Bytes::parse(text, Bytes(1)).unwrap();
         match *words {
             ["low-disk", _] => drop(self.low_disk.insert(id, String::from("the disk is low"))),
+            ["outside-memory", _, amount] => {
+                self.memory.entry(id).or_default().outside = bytes(amount)
+            }
+            ["excess-memory", _, attempt, amount] => {
+                let excess = &mut self.memory.entry(id).or_default().excess;
+                excess.insert(attempt.parse().unwrap(), bytes(amount));
+            }
             ["disconnect", _] => self.disconnected.push(id),
             ["reconnect", _] => self.disconnected.retain(|other| *other != id),
             ["unhealthy", _, ref reason @ ..] => drop(self.unhealthy.insert(id, reason.join(" "))),
@@ -122,6 +130,7 @@ impl Fixture {
             leading_since: crate::state::testing::NOON,
             lease: Millis::from_secs(20),
             vram: self.vram.clone().into(),
+            memory: self.memory.clone().into(),
             ..View::default()
         }
     }

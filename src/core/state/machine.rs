@@ -137,6 +137,9 @@ pub struct Counters {
     #[serde(default, skip_serializing_if = "is_default")]
     #[doc(hidden)]
     pub time_shifts: super::TimeShifts,
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[doc(hidden)]
+    pub streaks: crate::model::Streaks,
 }
 
 impl Counters {

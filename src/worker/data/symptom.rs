@@ -10,7 +10,7 @@ pub enum Symptom {
     Vram,
     /// The container lost access to its GPU devices, as happens after a systemd reload.
     ContainerGpu,
-    /// `/dev/shm` is full or too small.
+    /// `/dev/shm` is full or too small, or lacks a file.
     SharedMemory,
     /// The output says that a process of the job got SIGKILL. This is reported as an OOM kill only if the kernel's count of OOM
     /// kills confirms it.
@@ -79,15 +79,24 @@ const PATTERNS: &[Pattern] = &[
 
 /// Output lines with these substrings are not treated as the cause of a failure, because the program recovered from the error.
 const HARMLESS: [&str; 4] = ["WARNING", "Warning:", "not a failure", "retrying"];
+/// How programs report a missing file, in lower case.
+const NOT_FOUND: [&str; 4] = ["no such file", "notfound", "not found", "not exist"];
 const MAX_LINE_CHARS: usize = 300;
 
 /// Returns the most informative symptom in `output`, with the last line that shows it.
 pub fn find(output: &str) -> Option<Finding> {
     let lines =
         output.lines().map(str::trim).filter(|line| !HARMLESS.iter().any(|it| line.contains(it)));
-    let found = lines.filter_map(|line| Some((classify(line)?, line)));
-    let (symptom, line) = found.rev().min_by_key(|(symptom, _)| *symptom)?;
+    let found = lines.clone().filter_map(|line| Some((classify(line)?, line)));
+    let missing = || Some((Symptom::SharedMemory, lines.rev().find(|it| misses_shm_file(it))?));
+    let (symptom, line) = found.rev().min_by_key(|(symptom, _)| *symptom).or_else(missing)?;
     Some(Finding { symptom, line: line.chars().take(MAX_LINE_CHARS).collect() })
+}
+
+/// Looks only at the part of the line that a [`Finding`] keeps.
+fn misses_shm_file(line: &str) -> bool {
+    let line = String::from_iter(line.chars().take(MAX_LINE_CHARS)).to_lowercase();
+    line.contains("/dev/shm/") && NOT_FOUND.iter().any(|it| line.contains(it))
 }
 
 fn classify(line: &str) -> Option<Symptom> {
@@ -108,12 +117,21 @@ fn has_all(line: &str, pieces: &[&str]) -> bool {
 }
 
 impl Finding {
+    /// Whether the explanation can be true of a job with this isolation.
+    pub(crate) fn applies(&self, is_contained: bool, has_own_shm: bool) -> bool {
+        (is_contained || self.symptom != Symptom::ContainerGpu)
+            && (has_own_shm || !misses_shm_file(&self.line))
+    }
+
     /// Returns a user-facing explanation of the failure.
     pub fn explain(&self) -> String {
         let line = &self.line;
         match self.symptom {
             Symptom::Vram | Symptom::Killed => line.clone(),
             Symptom::ContainerGpu => format!("the container lost access to its GPUs: {line}"),
+            Symptom::SharedMemory if misses_shm_file(line) => format!(
+                "the job had its own, empty /dev/shm; to get the machine's, name a file or directory that exists there, as in `-e DATA=/dev/shm/NAME`: {line}"
+            ),
             Symptom::SharedMemory => {
                 format!("/dev/shm is full; try fewer data loader workers: {line}")
             }
@@ -200,6 +218,21 @@ mod tests {
         .assert_eq(&OTHERS.iter().map(describe).collect::<String>());
         let wrong = NONE.iter().filter(|line| find(line).is_some());
         assert_eq!(wrong.collect::<Vec<_>>(), Vec::<&&str>::new());
+    }
+
+    #[test]
+    fn a_missing_file_in_a_private_shm_is_explained() {
+        for line in [
+            "FileNotFoundError: Unable to find '/dev/shm/train.csv'",
+            "cat: /dev/shm/data: No such file or directory",
+            "ValueError: path /dev/shm/imagenet does not exist",
+        ] {
+            let finding = find(line).unwrap();
+            assert!(finding.explain().contains("-e DATA=/dev/shm/NAME"));
+            assert!(finding.applies(false, true) && !finding.applies(false, false));
+            assert_eq!(find(&format!("MemoryError\n{line}")).unwrap().symptom, Symptom::Memory);
+        }
+        assert_eq!(find("reading /dev/shm/data\ncat: labels: No such file or directory"), None);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use tokio::{process::Command, time::timeout};
 use super::{Check, test_jobs::TestJobs};
 use crate::system::env::NONCE;
 use crate::system::gpu::cuda::exercise::{
-    ARGUMENT, HOLD, LARGE, MAX_TIME, OBSERVE, Observed, PAUSE, PROGRAM, SMALL,
+    ARGUMENT, HOLD, LARGE, MAX_TIME, OBSERVE, Observed, PAUSE, PROGRAM, REFUSED, SMALL,
 };
 use crate::system::machine;
 use drigs_client::api::{Api, Consistency::Linearizable, GpuView, TaskView};
@@ -180,14 +180,13 @@ impl SelfTest<'_> {
         let task = self.jobs.wait(job, |_| false).await?;
         let is_stopped =
             task.ended.as_ref().is_some_and(|it| it.reason == EndReason::VramLimit.as_str());
-        let result = if is_stopped {
-            "was stopped".into()
-        } else {
-            format!("ended with {}; {}", ending(&task), self.jobs.last_line(job).await?)
-        };
+        let line = if is_stopped { "was stopped".into() } else { self.jobs.last_line(job).await? };
+        let is_limited = is_stopped || line == REFUSED;
+        let result =
+            if is_limited { line } else { format!("ended with {}; {line}", ending(&task)) };
         self.judge(
             "vram-limit",
-            is_stopped,
+            is_limited,
             format!("a job that took {LARGE} with a share of {SMALL} {result}"),
         );
         Ok(())

@@ -16,6 +16,7 @@ use super::{
     hook,
     inbox::Inbox,
     reuse::{self, Reuse},
+    scratch,
     start::StartError,
     supervise::{Context, Shim},
     watchdog::Watchdog,
@@ -83,7 +84,7 @@ fn run_attempt(
 ) -> io::Result<()> {
     let Context { proof, data, boot_id, watchdog } = context;
     let dir = data.attempt(attempt);
-    let launch = dir.prepared()?.launch;
+    let mut launch = dir.prepared()?.launch;
     let Some(record) = dir.claim(claim)? else { return Ok(()) };
     if !reuse::is_simple(&launch) {
         reuse.disable();
@@ -94,6 +95,9 @@ fn run_attempt(
         |got_signal| cancellation(Inbox::new(data, &dir, boot_id), &launch, began, got_signal);
     let started = match hook::prolog(proof, &dir, &launch, cancellation) {
         Ok(()) => {
+            // The prolog may have started MPS, or copied data.
+            launch.scratch.shared_memory =
+                launch.scratch.shared_memory && !scratch::needs_host_shm(&launch);
             let mounted = reuse.shared_memory.set_private(launch.scratch.shared_memory);
             mounted
                 .map_err(StartError::runtime_dir)

@@ -10,7 +10,7 @@ use super::{
     stop_signal::{self, Delivery},
 };
 use crate::data::attempt_dir::{AttemptDir, Launch};
-use crate::system::{clock::BootTime, process::Process};
+use crate::system::process::Process;
 
 /// Interval between checks whether the processes in a stopping container have exited.
 const CONTAINER_INTERVAL: Duration = Duration::from_millis(50);
@@ -26,23 +26,20 @@ pub struct Grace {
 }
 
 impl Grace {
-    /// Sends the stop signal. `deadline` is the end of the job's lease.
+    /// Sends the stop signal. `marks` allows a [stop marker](AttemptDir::stop_marker).
     pub fn begin(
         launch: &Launch,
         signal: Signal,
-        deadline: Option<BootTime>,
-        marks: Option<&AttemptDir>,
+        dir: &AttemptDir,
+        marks: bool,
         steps: &mut StepListener,
     ) -> Grace {
         // If the container is out of reach, Docker's client passes the signal to its main process.
         let init = Scope::of(launch).container_init().filter(|it| it.signal(Signal::STOP).is_ok());
         let reaper = init.map_or(std::process::id().cast_signed(), |it| it.pid);
-        // A late SIGCONT would undo the pause at the end of the lease.
-        let waits_for_wrappers = deadline
-            .is_none_or(|at| at.since(BootTime::now()).to_duration() > stop_signal::MAX_DURATION);
-        let marks = marks.filter(|_| launch.checkpoints.is_some());
+        let marks = marks && launch.checkpoints.is_some();
         steps.stop(signal);
-        let delivery = Delivery { signal, reaper, waits_for_wrappers, marks };
+        let delivery = Delivery { signal, reaper, dir, marks };
         Grace { init, _pipes: stop_signal::send(&delivery, || stop_signal::below(reaper)) }
     }
 

@@ -1,8 +1,20 @@
 //! Detects kills by the kernel's OOM killer.
 
-use std::path::{Path, PathBuf};
+use std::{
+    fs::File,
+    io,
+    os::fd::{AsRawFd as _, OwnedFd},
+    path::{Path, PathBuf},
+};
 
-use crate::system::{clock::BootTime, process::read_kernel_file};
+use rustix::event::{EventfdFlags, eventfd};
+
+use crate::data::attempt_dir::Launch;
+use crate::system::{
+    cgroup::{Group, Kind},
+    clock::BootTime,
+    process::read_kernel_file,
+};
 use drigs_core::model::Millis;
 
 /// Tracks the OOM kill counter from the start of a job.
@@ -20,6 +32,17 @@ struct Source {
     file: PathBuf,
     /// Whether the kernel's OOM kill counter covers only this job's cgroup, not the whole machine.
     is_own: bool,
+}
+
+/// Tells whether a job's own memory limit has invoked the OOM killer. Its peak use cannot, because the page cache fills any limit.
+pub enum OwnLimit {
+    /// The job has no request, or its limit cannot be watched.
+    Unknown,
+    /// The worker does not enforce the job's request.
+    None,
+    Unified(Group),
+    /// Cgroup v1 notifies the cgroup that is out of memory, and its descendants. These count that for the job's and for its parent.
+    Notified([OwnedFd; 2]),
 }
 
 /// How often earlier OOM kills are forgotten when the kernel counts them only for the whole machine. Each kill is remembered for
@@ -54,6 +77,43 @@ impl OomKills {
         let Some(source) = &self.source else { return false };
         (source.is_own || suggests_oom) && source.count().is_some_and(|now| now > self.before)
     }
+}
+
+impl OwnLimit {
+    pub fn watch(launch: &Launch) -> OwnLimit {
+        match launch.groups.iter().find(|it| it.memory_limit().is_some()) {
+            None if launch.held.memory.0 == 0 || launch.container.is_some() => OwnLimit::Unknown,
+            None => OwnLimit::None,
+            Some(group) if group.kind == Kind::Unified => OwnLimit::Unified(group.clone()),
+            Some(group) => match (subscribe(&group.path.join("..")), subscribe(&group.path)) {
+                (Ok(parent), Ok(own)) => OwnLimit::Notified([own, parent]),
+                _ => OwnLimit::Unknown,
+            },
+        }
+    }
+
+    pub fn was_not_reached(&self) -> bool {
+        match self {
+            OwnLimit::None => true,
+            OwnLimit::Unified(group) => group.counter("memory.events", "oom ") == Some(0),
+            OwnLimit::Notified([own, parent]) => notifications(own) <= notifications(parent),
+            OwnLimit::Unknown => false,
+        }
+    }
+}
+
+fn subscribe(cgroup: &Path) -> io::Result<OwnedFd> {
+    let counter = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
+    let source = File::open(cgroup.join("memory.oom_control"))?;
+    let request = format!("{} {}", counter.as_raw_fd(), source.as_raw_fd());
+    std::fs::write(cgroup.join("cgroup.event_control"), request).map(|()| counter)
+}
+
+/// Reading resets the counter, so this puts the value back. It fails if that is zero.
+fn notifications(counter: &OwnedFd) -> u64 {
+    let mut value = [0; 8];
+    let _ = rustix::io::read(counter, &mut value).and_then(|_| rustix::io::write(counter, &value));
+    u64::from_ne_bytes(value)
 }
 
 /// Finds a file with an `oom_kill N` line: in cgroup v2, in cgroup v1, or else `/proc/vmstat`. Also returns N.

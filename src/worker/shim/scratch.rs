@@ -6,18 +6,23 @@ use std::{
     io::{self, ErrorKind},
     os::{
         fd::AsFd as _,
-        unix::fs::{DirBuilderExt as _, lchown, symlink},
+        unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, lchown, symlink},
     },
+    path::{Path, PathBuf},
 };
 
 use rustix::{
     fs::statvfs,
-    process::fchdir,
+    process::{fchdir, geteuid},
     thread::{LinkNameSpaceType, move_into_link_name_space},
 };
 
-use crate::data::attempt_dir::{AttemptDir, Launch, TMP_LINK};
-use crate::system::{env::TMPDIR, sys};
+use super::script::Script;
+use crate::data::attempt_dir::{AttemptDir, DataDir, Launch, TMP_LINK};
+use crate::system::{
+    env::{DEFAULT_MPS_SOCKET, MPS, TMPDIR},
+    sys,
+};
 
 /// A mount namespace with its own `/dev/shm`. The shim itself is in it, so that all ranks, steps and sessions share it, and the kernel
 /// frees the memory even if the shim is killed.
@@ -58,6 +63,44 @@ impl SharedMemory {
     }
 }
 
+/// Whether a job needs the machine's `/dev/shm`: to communicate with MPS, or because it names something that is there.
+pub fn needs_host_shm(launch: &Launch) -> bool {
+    let finds_mps = !launch.held.gpus.is_empty() && Path::new(DEFAULT_MPS_SOCKET).exists();
+    // A reused shim is still in its own namespace, but its watchdog is not.
+    let host = format!("/proc/{}/root/dev/shm", std::os::unix::process::parent_id());
+    let entries = || fs::read_dir(&host).into_iter().flatten().flatten();
+    // This covers the command, its script, variables, volumes and standard streams.
+    let text = serde_json::to_string(launch).unwrap_or_default();
+    let exists =
+        |rest| entries().any(|it| begins_with_name(rest, &it.file_name().to_string_lossy()));
+    finds_mps || launch.env.contains_key(MPS) || text.split("/dev/shm/").skip(1).any(exists)
+}
+
+/// Whether `text` begins with the whole file name `name`, or with its start and a wildcard.
+fn begins_with_name(text: &str, name: &str) -> bool {
+    let continues = |it: char| it.is_alphanumeric() || "._-".contains(it);
+    let stem = text.split_once(['*', '?', '[', '{']).map_or("", |it| it.0);
+    text.strip_prefix(name).is_some_and(|rest| !rest.starts_with(continues))
+        || (!stem.is_empty() && name.starts_with(stem))
+}
+
+/// Takes a shared `flock` on those directories of a job that exist by now. `systemd-tmpfiles` deletes nothing in a locked directory.
+pub fn hold(data: &DataDir, launch: &Launch) -> Vec<File> {
+    let open =
+        |path: &Path| File::options().read(true).custom_flags(libc::O_DIRECTORY).open(path).ok();
+    let ours = launch.steps.iter().map(|it| &*it.dir.path).chain([data.root()]).filter_map(open);
+    // The user can choose these paths, so they could lead to a hung mount, or to another program's lock.
+    let mut paths = Vec::from_iter(launch.env.get(TMPDIR).map(PathBuf::from));
+    paths.extend(Script::of(launch).iter().flat_map(Script::temporary_dirs));
+    let own_root = launch.scratch.tmp.as_deref().and_then(Path::parent);
+    let roots = ["/tmp", "/var/tmp"].map(Path::new).into_iter().chain(own_root);
+    paths.retain(|it| roots.clone().any(|root| it.starts_with(root) && it != root));
+    let uid = launch.account.as_ref().map_or(geteuid().as_raw(), |it| it.uid);
+    let is_users = |dir: &File| dir.metadata().is_ok_and(|it| it.uid() == uid);
+    let users = paths.iter().filter_map(|it| open(it)).filter(is_users);
+    ours.chain(users).filter(|it| it.try_lock_shared().is_ok()).collect()
+}
+
 /// Creates the attempt's `TMPDIR`, and sets that variable. The agent deletes the directory after the uploads.
 pub fn create_tmp(dir: &AttemptDir, launch: &mut Launch) -> io::Result<()> {
     let Some(mut path) = launch.scratch.tmp.clone() else { return Ok(()) };
@@ -73,4 +116,30 @@ pub fn create_tmp(dir: &AttemptDir, launch: &mut Launch) -> io::Result<()> {
     symlink(&path, dir.path().join(TMP_LINK)).inspect_err(|_| _ = fs::remove_dir(&path))?;
     launch.env.insert(TMPDIR.to_owned(), path.to_string_lossy().into_owned());
     launch.account.as_ref().map_or(Ok(()), |it| lchown(&path, Some(it.uid), Some(it.gid)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_matches_itself_in_any_context_and_no_other_name() {
+        let names = ["data", "data2", "data.tar", "data-1", "dat", "my files", "données"];
+        for written in names {
+            for after in ["", "/train", "/*.tar", "')", "\",\"", ":/data", " --epochs 3", "\\n"] {
+                for name in names {
+                    let text = format!("{written}{after}");
+                    assert_eq!(begins_with_name(&text, name), written == name, "{text} {name}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_wildcard_needs_the_start_of_a_name() {
+        assert!(
+            ["shard-*", "shard-{0..9}.tar"].iter().all(|it| begins_with_name(it, "shard-1.tar"))
+        );
+        assert!(!["*", "", "$USER", "part-*"].iter().any(|it| begins_with_name(it, "shard-1.tar")));
+    }
 }

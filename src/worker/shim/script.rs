@@ -259,7 +259,7 @@ impl<'a> Script<'a> {
         format!("drigs-{}-{:.12}", self.launch.attempt, self.launch.nonce)
     }
 
-    fn temporary_dirs(&self) -> impl Iterator<Item = PathBuf> {
+    pub(super) fn temporary_dirs(&self) -> impl Iterator<Item = PathBuf> {
         let tmpdir = self.launch.env.get("TMPDIR").map(String::as_str);
         let parents =
             tmpdir.filter(|dir| dir.starts_with('/')).into_iter().chain(["/tmp", "/dev/shm"]);

@@ -596,13 +596,13 @@ fn remove_script_copies(proof: &SingleThreaded, launch: &Launch) {
 /// The `oom_score_adj` of a process that may exceed its job's memory request. The OOM killer should choose it before its shim.
 pub const JOB_OOM_SCORE: i16 = 500;
 
-/// Returns the `oom_score_adj` of a job. A difference of 1000 outweighs any difference in size, so all jobs without a request are
-/// killed before one that a limit keeps within its request.
+/// Returns the `oom_score_adj` with which a job starts. The agent changes it as the job grows. Killing a Docker client frees nothing.
 fn oom_score(launch: &Launch) -> i16 {
-    if launch.container.is_some() || launch.groups.iter().any(|it| it.memory_limit().is_some()) {
-        return 0;
+    if launch.container.is_some() {
+        0
+    } else {
+        crate::system::memory::first_score(launch.held.memory)
     }
-    if launch.held.memory.0 == 0 { 1000 } else { JOB_OOM_SCORE }
 }
 
 /// A failed setup step in the forked child, and its error.

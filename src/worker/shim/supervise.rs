@@ -22,7 +22,7 @@ use super::{
     lease::{Lease, lost_grace},
     mask::Masker,
     members::Members,
-    oom_kills::OomKills,
+    oom_kills::{OomKills, OwnLimit},
     output::CHECK_INTERVAL,
     reuse::{ANNOUNCE_DELAY, Reuse},
     scratch, shutdown,
@@ -96,8 +96,8 @@ pub struct Shim {
     steps: StepListener,
     /// The in-memory file from which the Docker client reads secrets.
     _env_file: Option<File>,
-    /// The locks that keep the job's caches from being evicted.
-    _cache_locks: Vec<File>,
+    /// The locks that keep the job's caches and temporary directories from being deleted.
+    locks: Vec<File>,
     masker: Option<Masker>,
     /// How long the job's [setup] took, without pauses. `None` while it lasts.
     setup_time: Option<Millis>,
@@ -107,6 +107,7 @@ pub struct Shim {
     started_at: Timestamp,
     usage: Usage,
     oom_kills: OomKills,
+    own_limit: OwnLimit,
     /// The job's result, once known.
     exit: Option<Exit>,
     stopped: Option<Stopped>,
@@ -141,8 +142,9 @@ impl Shim {
         let masker = Masker::new(secrets.values().map(String::as_bytes));
         let env_file = secrets::add_to(&mut launch, secrets).map_err(StartError::secrets)?;
         launch.groups.iter().try_for_each(Group::create).map_err(StartError::group)?;
-        let cache_locks = setup::open(dir, &launch)?;
+        let mut locks = setup::open(dir, &launch)?;
         scratch::create_tmp(dir, &mut launch).map_err(StartError::runtime_dir)?;
+        let own_limit = OwnLimit::watch(&launch);
         let oom_kills = OomKills::watch(launch.groups.iter().map(|group| &*group.path), started);
         let signals = sys::signal_fd()?;
         let steps = StepListener::bind(data, boot_id, &mut launch);
@@ -158,12 +160,13 @@ impl Shim {
         let mut members = Members::start(proof, dir, &launch, &mut may_start)
             .inspect_err(|_| start::remove_temporary_files(proof, &launch))?;
         members.mask_output(masker.as_ref());
+        locks.extend(scratch::hold(data, &launch));
         Ok(Shim {
             data: data.clone(),
             dir: dir.clone(),
             inbox,
             tracker: Tracker::new(&launch, started),
-            _cache_locks: cache_locks,
+            locks,
             masker,
             setup_time: launch.setup.is_none().then_some(Millis(0)),
             launch,
@@ -177,6 +180,7 @@ impl Shim {
             started_at,
             usage: Usage::default(),
             oom_kills,
+            own_limit,
             exit: None,
             stopped: None,
             stopped_at: None,
@@ -363,16 +367,15 @@ impl Shim {
     /// killer hit one of the job's processes, even if the job succeeded.
     fn find_cause(&self, exit: &mut Exit) {
         let has_failed = exit.ended != Ended::Exit(0);
-        let is_contained = self.launch.container.is_some();
-        let fits = |it: &Finding| is_contained || it.symptom != Symptom::ContainerGpu;
+        let Launch { container, scratch, .. } = &self.launch;
+        let fits = |it: &Finding| it.applies(container.is_some(), scratch.shared_memory);
         exit.finding = has_failed.then(|| self.members.find_symptom()).flatten().filter(fits);
         let is_kill = matches!(exit.ended, Ended::Signal(KILL) | Ended::Exit(KILLED));
         let is_large = self.usage.max_rss_bytes > MIN_OOM_VICTIM;
         let suggests_oom = is_large && (is_kill || exit.shows(Symptom::Killed));
         exit.oom_killed = self.oom_kills.any(suggests_oom);
         let mut groups = self.launch.groups.iter().filter(|_| has_failed);
-        exit.oom_by_others =
-            exit.oom_killed && groups.clone().any(Group::stayed_below_memory_limit);
+        exit.oom_by_others = exit.oom_killed && has_failed && self.own_limit.was_not_reached();
         exit.process_limit = groups.find_map(Group::reached_process_limit);
     }
 
@@ -606,6 +609,7 @@ impl Shim {
     fn check_setup(&mut self, now: BootTime) {
         if self.setup_time.is_none() && !self.members.is_in_setup() {
             self.setup_time = Some(now.since(self.started + self.lease.paused_for));
+            self.locks.extend(scratch::hold(&self.data, &self.launch));
             // Without the marker, the idle-GPU rule does not apply to the job.
             let _ = create_private(&self.dir.path().join(SETUP_DONE));
         }
@@ -761,9 +765,8 @@ impl Shim {
             return self.members.signal(signal);
         }
         // A hung disk must not delay the stop of a job that has lost contact.
-        let marks = (self.stopped.is_some() && !self.lost_contact).then_some(&self.dir);
-        self.grace =
-            Grace::begin(&self.launch, signal, self.lease.deadline(), marks, &mut self.steps);
+        let marks = self.stopped.is_some() && !self.lost_contact;
+        self.grace = Grace::begin(&self.launch, signal, &self.dir, marks, &mut self.steps);
     }
 
     /// Returns the time until the next deadline, capped at `max`.

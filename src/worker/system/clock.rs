@@ -1,6 +1,6 @@
 //! The clocks that all of a worker's processes share: time since boot, and wall-clock time.
 
-use std::{fs, io, ops::Add};
+use std::{fs, io, ops::Add, time::Duration};
 
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,7 @@ pub use drigs_client::wall_clock;
 use drigs_core::model::Millis;
 
 /// The times of files come from a clock that lags by up to one tick of the kernel.
-pub const CLOCK_TICK: std::time::Duration = std::time::Duration::from_millis(10);
+pub const CLOCK_TICK: Duration = Duration::from_millis(10);
 
 /// Milliseconds since boot, including suspend (`CLOCK_BOOTTIME`). All of a worker's processes share this clock, which cannot be
 /// set.
@@ -51,4 +51,8 @@ pub fn booted_at() -> i64 {
 /// Returns the kernel's boot id. Pids and boot times are comparable only under the same boot id.
 pub fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
+}
+
+pub(crate) fn thread_cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }

@@ -26,6 +26,8 @@ pub const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
 const PROXIES: [&str; 5] = ["http_proxy", "https_proxy", "ftp_proxy", "all_proxy", "no_proxy"];
 /// The environment variable through which jobs find an NVIDIA Multi-Process Service (MPS) daemon that the administrator started.
 pub const MPS: &str = "CUDA_MPS_PIPE_DIRECTORY";
+/// The socket of an MPS daemon that was started without [`MPS`].
+pub(crate) const DEFAULT_MPS_SOCKET: &str = "/tmp/nvidia-mps/control";
 /// Prefixes of environment variables that affect the Docker client or its dynamic loader. The client runs with the worker's
 /// privileges, so a job must not be able to set these variables for it.
 const CLIENT_VARIABLES: [&str; 28] = [

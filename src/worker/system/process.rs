@@ -216,10 +216,11 @@ fn listed_children(pid: i32) -> Vec<Stat> {
 
 /// Reads a small text file of `/proc` or `/sys`. Such files report no size, so `fs::read_to_string` would need up to ten reads.
 pub(crate) fn read_kernel_file(path: &Path) -> io::Result<String> {
-    let mut text = String::with_capacity(8 << 10);
+    let mut text = Vec::with_capacity(8 << 10);
     // `take` avoids the system calls with which a `File` determines its size.
-    File::open(path)?.take(u64::MAX).read_to_string(&mut text)?;
-    Ok(text)
+    File::open(path)?.take(u64::MAX).read_to_end(&mut text)?;
+    // The kernel cuts a process's name after 15 bytes, even within a character.
+    Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
 /// Returns the live descendants of the given processes, excluding those processes themselves.

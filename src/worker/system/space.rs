@@ -41,6 +41,7 @@ const MAX_ALLOWANCE: u64 = 256 << 10;
 /// The minimum is 1/N of the file system, and at most [`MAX_MINIMUM`].
 const MINIMUM_DIVISOR: u64 = 20;
 const MAX_MINIMUM: Amount = Amount { bytes: 2 << 30, inodes: 100_000 };
+const MAX_WARNING: Amount = Amount { bytes: 100 << 30, inodes: 1_000_000 };
 
 impl Space {
     pub fn of(path: &Path) -> io::Result<Space> {
@@ -61,6 +62,12 @@ impl Space {
 
     pub fn is_low(self) -> bool {
         !self.minimum.less(self.free).is_zero()
+    }
+
+    /// Returns the free amount below which the file system is listed as filling up.
+    pub(crate) fn warning(self) -> Amount {
+        let tenth = self.used.zip(self.free, |used, free| used.saturating_add(free) / 10);
+        tenth.zip(MAX_WARNING, u64::min).zip(self.minimum, u64::max)
     }
 
     /// Returns how much to evict. Eviction begins a quarter above the minimum, so that caches alone never make a disk low.

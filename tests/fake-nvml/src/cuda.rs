@@ -22,6 +22,7 @@ const NO_DEVICE: c_uint = 100;
 const INVALID_DEVICE: c_uint = 101;
 const INVALID_CONTEXT: c_uint = 201;
 const OPERATING_SYSTEM: c_uint = 304;
+const UNKNOWN: c_uint = 999;
 const PROHIBITED: c_uint = 2;
 const EXCLUSIVE_PROCESS: c_uint = 3;
 
@@ -40,7 +41,7 @@ macro_rules! driver {
 }
 
 driver! {
-    cuInit(_flags: c_uint) => |it| device(it, 0).map(drop).or(Err(NO_DEVICE));
+    cuInit(_flags: c_uint) => |it| load_uvm().and(device(it, 0).map(drop).or(Err(NO_DEVICE)));
     cuDeviceGetCount(out: *mut c_int) => |it| put(out, visible(it).len() as c_int);
     cuDeviceGet(out: *mut c_int, ordinal: c_int) => |it| device(it, ordinal).and(put(out, ordinal));
     cuDeviceGetUuid_v2(out: *mut [u8; 16], ordinal: c_int) => |it| {
@@ -68,6 +69,9 @@ driver! {
     cuMemAlloc_v2(out: *mut u64, size: usize) => |it| {
         let index = CONTEXT.load(Relaxed).checked_sub(1).ok_or(INVALID_CONTEXT)?;
         if it.gpus[index].memory.is_some_and(|total| it.used(index) + size as u64 > total) {
+            return Err(OUT_OF_MEMORY);
+        }
+        if mps_limit().is_some_and(|limit| size > limit) {
             return Err(OUT_OF_MEMORY);
         }
         let record = library_dir().join(format!("procs/{}", process::id()));
@@ -104,4 +108,19 @@ fn visible(state: &State) -> Vec<(usize, &str)> {
         name.parse().map_or_else(|_| all.iter().find(|it| it.1 == name), |it: usize| all.get(it))
     };
     selected.split(',').map_while(find).copied().collect()
+}
+
+/// The file `no-uvm` stands for a missing `nvidia_uvm`. A process that may delete the file loads the module.
+fn load_uvm() -> Result<(), c_uint> {
+    let file = library_dir().join("no-uvm");
+    let _ = fs::remove_file(&file);
+    if file.exists() { Err(UNKNOWN) } else { Ok(()) }
+}
+
+/// Returns the bytes that MPS allows this process, if MPS runs.
+fn mps_limit() -> Option<usize> {
+    let dir = env::var("CUDA_MPS_PIPE_DIRECTORY").unwrap_or_else(|_| "/tmp/nvidia-mps".into());
+    fs::metadata(format!("{dir}/control")).ok()?;
+    let limits = env::var("CUDA_MPS_PINNED_DEVICE_MEM_LIMIT").ok()?;
+    Some(limits.rsplit_once('=')?.1.strip_suffix('M')?.parse::<usize>().ok()? << 20)
 }

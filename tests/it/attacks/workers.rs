@@ -271,6 +271,8 @@ fn report(number: u64, attempts: Vec<AttemptReport>) -> Report {
         in_setup: Vec::new(),
         deleted: Vec::new(),
         expired: Vec::new(),
+        outside_memory: Default::default(),
+        excess_memory: Vec::new(),
         activities: Vec::new(),
         number,
         attempts,

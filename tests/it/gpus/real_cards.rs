@@ -31,6 +31,7 @@ fn a_desktop_does_not_block_a_gpu_but_a_game_or_a_foreign_computation_does() {
         wait_until("the process is seen", || gpus(&lab)[0].foreign_memory_bytes == Some(memory));
     };
     occupy(12_000, true);
+    assert_eq!(gpus(&lab)[0].foreign_programs.len(), 1);
     let job = lab.submit(with_gpu("train", "true"));
     wait_for_scheduling(&lab);
     occupy(1400, false);
@@ -39,6 +40,7 @@ fn a_desktop_does_not_block_a_gpu_but_a_game_or_a_foreign_computation_does() {
     let explanation = lab.run_ok(&["explain", &job.to_string()]);
     assert!(explanation.contains("--gpu-mem 22G would fit"), "{explanation}");
     occupy(1300, true);
+    assert_eq!(gpus(&lab)[0].foreign_programs, []);
     lab.wait_for_state(job, TaskState::Completed);
 }
 

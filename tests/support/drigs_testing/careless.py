@@ -44,6 +44,11 @@ while time.time() < end:
 HOLD_MEMORY = python("import sys, time; x = b'1' * (int(sys.argv[1]) << 20); print('loaded', flush=True); time.sleep(int(sys.argv[2]))")
 # Each process is smaller than a careful job.
 LOADERS = f"for n in $(seq 24); do {HOLD_MEMORY} 90 4 & done; wait"
+# It takes most of the disk at once, and the rest more slowly than a careful job writes one checkpoint.
+HOARD = (
+    "fallocate -l $(($(df --output=avail -m . | tail -n 1) - 100))M cache; "
+    "for n in $(seq 150); do head -c 1M /dev/zero >>cache; sleep 0.2; done"
+)
 
 # DRIGS can free all that these leave behind, if their working directory is the attempt's.
 JOBS = {
@@ -51,6 +56,7 @@ JOBS = {
     "fill-artifacts": keep_filling("out/model").replace("zero", "urandom"),
     "fill-directory-and-exit": "cat /dev/zero >checkpoint",
     "preallocate": "n=0; for size in 100M 10M 1M 4K; do while fallocate -l $size $((n += 1)); do :; done; done; sleep 5",
+    "hoard": HOARD,
     "fill-home": fill_unnamed("~"),
     "fill-tmpdir": TMP + keep_filling("cache"),
     "fill-tmp": fill_unnamed("/tmp"),
@@ -61,6 +67,7 @@ JOBS = {
     "odd-tree": f"({TMP}{ODD}); {ODD}",
     "memory": f"{HOLD_MEMORY} 3000 1",
     "loaders": LOADERS,
+    "slow-loaders": f"for n in $(seq 18); do {HOLD_MEMORY} 90 12 & sleep 0.5; done; wait",
     "threads": THREADS,
     "forks": FORKS,
     "cpu": "for n in $(seq 80); do timeout 4 sh -c 'while :; do :; done' & done; wait",

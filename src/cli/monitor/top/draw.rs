@@ -16,7 +16,7 @@ use crate::{
     screen::Screen,
 };
 use drigs_client::api::{GpuView, JobView, WorkerView};
-use drigs_core::model::{Collect as _, JobId, TaskState, UserName, counted};
+use drigs_core::model::{Collect as _, ForeignProgram, JobId, TaskState, UserName, counted};
 
 /// Width of a usage bar, in characters.
 const BAR_WIDTH: usize = 10;
@@ -37,7 +37,7 @@ pub fn draw(frame: &mut Frame<'_>, app: &mut App, screen: &Screen<'_>) {
             frame.render_widget(details_pane(*job, details.as_ref(), body), body)
         }
         Mode::List | Mode::Filter | Mode::Cancel(_) => {
-            let workers = worker_rows(snapshot);
+            let workers = worker_rows(snapshot, screen);
             let job_rows = u16::try_from(app.jobs().len().max(1) + 1).unwrap_or(u16::MAX);
             let max =
                 (body.height * WORKER_PANE_PERCENT / 100).max(body.height.saturating_sub(job_rows));
@@ -93,7 +93,7 @@ fn bar(part: u64, whole: u64) -> String {
 }
 
 /// Returns one row per GPU, with the worker's name on its first row. A worker without GPUs gets one row.
-fn worker_rows(snapshot: &Snapshot) -> Vec<Row<'static>> {
+fn worker_rows(snapshot: &Snapshot, screen: &Screen<'_>) -> Vec<Row<'static>> {
     let owners = snapshot.jobs.iter().map(|job| (job.job_id, job.user.clone())).into_map();
     let mut rows = Vec::new();
     for worker in &snapshot.workers {
@@ -102,7 +102,9 @@ fn worker_rows(snapshot: &Snapshot) -> Vec<Row<'static>> {
         let reason = reason.unwrap_or_default();
         let gpus = snapshot.gpus.iter().filter(|gpu| gpu.worker == worker.name).enumerate();
         let mut gpus: Vec<[Cell<'static>; 5]> = gpus
-            .map(|(index, gpu)| gpu_cells(gpu, &owners, if index == 0 { reason } else { "" }))
+            .map(|(index, gpu)| {
+                gpu_cells(gpu, &owners, if index == 0 { reason } else { "" }, screen)
+            })
             .collect();
         if gpus.is_empty() {
             gpus.push(["no GPU", "", "", "", reason].map(|text| Cell::from(text.to_owned())));
@@ -129,6 +131,7 @@ fn gpu_cells(
     gpu: &GpuView,
     owners: &BTreeMap<JobId, UserName>,
     reason: &str,
+    screen: &Screen<'_>,
 ) -> [Cell<'static>; 5] {
     let total = gpu.total_memory_bytes;
     // Fall back to the allocated VRAM if the driver does not report usage.
@@ -147,9 +150,14 @@ fn gpu_cells(
     };
     let held_by: Vec<String> = gpu.held_by.iter().map(owner).collect();
     let foreign = gpu.foreign_memory_bytes.filter(|bytes| bytes.0 >> 28 > 0);
-    let foreign = foreign.map(|bytes| format!("{bytes} used by other processes"));
+    let programs = ForeignProgram::describe(&gpu.foreign_programs, &|at| screen.time(at));
+    let foreign = match foreign {
+        Some(bytes) if programs.is_empty() => format!("{bytes} used by other processes"),
+        Some(bytes) => format!("{programs} ({bytes} outside DRIGS)"),
+        None => programs,
+    };
     let held_by = held_by.join(", ");
-    let more = [foreign.as_deref(), gpu.reason.as_deref(), Some(reason)].into_iter().flatten();
+    let more = [Some(&*foreign), gpu.reason.as_deref(), Some(reason)].into_iter().flatten();
     let last = [held_by.as_str()].into_iter().chain(more).filter(|text| !text.is_empty());
     let last: Vec<&str> = last.collect();
     [

@@ -402,7 +402,7 @@ message!(AttemptTraffic <=> AttemptTraffic { attempt, requests, idle_for: idle_f
 message!(GpuView <=> GpuView {
     worker, device_id, uuid, model_name, compute_capability, state, reason, held_by, vram_guard,
     total_memory_bytes, available_memory_bytes, used_memory_bytes, foreign_memory_bytes,
-    utilization_percent, temperature_celsius, power_watts,
+    utilization_percent, temperature_celsius, power_watts, foreign_programs,
 });
 wrapper!(Vec<QueueView> => QueueList.queues);
 message!(QueueView <=> QueueView { name, queue, waiting_jobs, active_tasks });

@@ -10,8 +10,9 @@ use crate::rpc::{
     session::{Hello, PathQuery, PathReport, Report, Welcome, WorkerMessage},
 };
 use drigs_core::model::{
-    AttemptId, AttemptReport, Bytes, Ending, Gpu, GpuHealth, GpuUsage, HostPaths, HostStatus,
-    MilliCpus, Millis, MissingPaths, Phase, Problem, Removal, TokenHash, UserName, VramGuard,
+    AttemptId, AttemptReport, Bytes, Ending, ForeignProgram, Gpu, GpuHealth, GpuUsage, HostPaths,
+    HostStatus, MilliCpus, Millis, MissingPaths, Phase, Problem, Removal, TokenHash, UserName,
+    VramGuard,
 };
 use drigs_core::state::RegisterWorker;
 
@@ -32,6 +33,7 @@ message!(PathReport <=> PathReport { id, missing, has_account });
 message!(MissingPaths <=> MissingPaths { directory, environments, dataset_paths, cached_datasets });
 message!((AttemptId, String) <=> AttemptWarning { attempt, text });
 message!((AttemptId, Millis) <=> Releasable { attempt, since_exit_ms });
+message!((AttemptId, Bytes) <=> ExcessMemory { attempt, size_bytes });
 message!(Hello <=> Hello in "hello." {
     registration where plausible_worker,
     incarnation, cluster_id, is_pinned, owed,
@@ -40,12 +42,13 @@ message!(Hello <=> Hello in "hello." {
 });
 message!(Report <=> Report {
     number, attempts, settled, leaving, confinement, renewal, metrics, unpausable, warnings, without_room,
-    releasable, slow_datasets, complete_datasets, in_setup, deleted, expired,
+    releasable, slow_datasets, complete_datasets, in_setup, deleted, expired, excess_memory,
+    outside_memory: outside_memory_bytes,
     activities where bounded_activities,
     problems where bounded_problems,
     host where printable_host,
     gpus where plausible_update,
-    usage where one_per_gpu,
+    usage where bounded_usage,
     unwell where truncated,
     gpu_trouble where truncated,
 });
@@ -56,8 +59,9 @@ message!(HostStatus <=> HostStatus {
     busy_at: busy_at_ms,
 });
 wrapper!(Vec<Gpu> => GpuSet.gpus);
+message!(ForeignProgram <=> ForeignProgram { account, program, since: since_ms });
 message!(GpuUsage <=> GpuUsage {
-    gpu, guard,
+    gpu, guard, foreign_programs,
     used: used_bytes,
     foreign: foreign_bytes,
     desktop: desktop_bytes,
@@ -134,7 +138,11 @@ fn plausible_update(gpus: Option<Vec<Gpu>>, _: &'static str) -> Checked<Option<V
     check_gpus(gpus.as_deref().unwrap_or_default()).map(|()| gpus)
 }
 
-fn one_per_gpu(usage: Vec<GpuUsage>, field: &'static str) -> Checked<Vec<GpuUsage>> {
+fn bounded_usage(mut usage: Vec<GpuUsage>, field: &'static str) -> Checked<Vec<GpuUsage>> {
+    for GpuUsage { foreign_programs: all, .. } in &mut usage {
+        *all =
+            all.drain(..).take(ForeignProgram::MAX_LISTED).map(ForeignProgram::printable).collect();
+    }
     within(..=MAX_GPUS, "longer than 4096 entries")(usage.len(), field).map(|_| usage)
 }
 

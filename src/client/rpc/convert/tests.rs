@@ -108,6 +108,8 @@ fn wire_bytes_are_stable() {
         in_setup: Vec::new(),
         deleted: Vec::new(),
         expired: Vec::new(),
+        outside_memory: Default::default(),
+        excess_memory: Vec::new(),
         activities: Vec::new(),
         number: 3,
         attempts,

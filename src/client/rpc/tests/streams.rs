@@ -168,6 +168,8 @@ async fn session_messages_round_trip() {
             in_setup: Vec::new(),
             deleted: Vec::new(),
             expired: Vec::new(),
+            outside_memory: Default::default(),
+            excess_memory: Vec::new(),
             activities: Vec::new(),
             number: 1,
             attempts: Vec::new(),
@@ -193,6 +195,8 @@ async fn session_messages_round_trip() {
             in_setup: Vec::new(),
             deleted: Vec::new(),
             expired: Vec::new(),
+            outside_memory: Default::default(),
+            excess_memory: Vec::new(),
             activities: Vec::new(),
             number: 2,
             attempts: vec![AttemptReport {

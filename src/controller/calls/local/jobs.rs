@@ -218,7 +218,10 @@ impl JobQueries {
             TargetRef::Task(task) => (task.job, Some(task.index)),
         };
         let lookup = |state: &State| {
-            let view = views::scheduler_view(state, term.as_deref(), now);
+            let mut view = views::scheduler_view(state, term.as_deref(), now);
+            if let Some(term) = &term {
+                view.foreign_programs = term.leases().readings.foreign_programs();
+            }
             let failed = failed_task(job, state.jobs.get(&job)?, index);
             let explanation = scheduler::explain_with(
                 &mut self.planner(),

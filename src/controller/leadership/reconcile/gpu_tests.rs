@@ -1,5 +1,7 @@
 //! Runs jobs on unlike GPUs and on failing workers, through the planner, the workers' reports and the state machine.
 
+mod streaks;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
@@ -63,18 +65,22 @@ impl Cluster {
         (models, plan.next_change)
     }
 
-    /// Runs job 1 for up to `seconds`. `result` gets a task's index, worker and GPUs, and its `at` is the run time.
+    /// Runs the jobs for up to `seconds`. `result` gets a task's position in job 1 or among separate jobs, its worker and GPUs, and its `at` is the run time.
     fn run(&mut self, seconds: u64, mut result: impl FnMut(u32, &Worker, Vec<&Gpu>) -> Ending) {
         let end = self.world.now + Millis::from_secs(seconds);
         loop {
-            let (_, next_round) = self.place();
+            let (placed, next_round) = self.place();
+            if !placed.is_empty() {
+                continue;
+            }
             let (state, now) = (&self.world.state, self.world.now);
             for (id, worker) in state.workers.iter() {
                 for attempt in state.attempts_on(*id) {
                     let grants = &state.live_attempt(attempt).unwrap().parts[0].slice.gpus;
                     let gpus = grants.iter().filter_map(|it| worker.gpu(&it.gpu)).collect();
                     self.running.entry(attempt).or_insert_with(|| {
-                        let ending = result(attempt.task.index, worker, gpus);
+                        let position = attempt.task.index + attempt.task.job.0 as u32 - 1;
+                        let ending = result(position, worker, gpus);
                         (
                             *id,
                             Ending {
@@ -84,6 +90,14 @@ impl Cluster {
                             },
                         )
                     });
+                }
+            }
+            for (attempt, (worker, ending)) in &self.running {
+                let report =
+                    AttemptReport { attempt: *attempt, epoch: Epoch(1), phase: Phase::Running };
+                let start = ending.exit_code.map(|_| report);
+                for command in commands_for(&self.world.state, *worker, start.as_slice()) {
+                    self.world.apply(command).unwrap();
                 }
             }
             let next = self.running.values().map(|it| it.1.at).chain(next_round).min();

@@ -2,7 +2,7 @@
 
 import { get } from "./api.js";
 import { h } from "./dom.js";
-import { bytes, bytesOf, count } from "./format.js";
+import { bytes, bytesOf, clockAndAge, count } from "./format.js";
 import { badge, busyOf, byName, empty, isFree, isOnline, isWell, jobOf, place, rowLink } from "./parts.js";
 
 export const title = () => "GPUs";
@@ -51,6 +51,7 @@ function card(gpu, worker, jobs) {
     vram(gpu),
     told.length > 0 && h("p.told", {}, told.map(([value, unit]) => h("span", {}, `${value} ${unit}`))),
     h("p.owner", {}, gpu.held_by.length ? gpu.held_by.map((attempt) => owner(jobOf(attempt), jobs)) : isFree(gpu, worker) ? "Free" : "Unavailable"),
+    (gpu.foreign_programs ?? []).map(({ account, program, since }) => h("p.under", {}, `Outside DRIGS: ${account}'s ${program} since `, clockAndAge(since))),
     guard?.startsWith("UNENFORCED") && h("p.under", {}, `VRAM limits are not enforced${guard.slice("UNENFORCED".length)}`));
 }
 

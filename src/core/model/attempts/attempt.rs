@@ -142,6 +142,7 @@ pub struct Ending {
     #[doc(hidden)]
     pub is_final: bool,
     /// The attempt did not start, because the worker's disk had no room for it. The task tries other workers, and then waits.
+    /// If the attempt is also blameless, it ran and was [crowded out](Ending::is_crowded_out).
     #[serde(default, skip_serializing_if = "is_default")]
     #[doc(hidden)]
     pub lacks_room: bool,
@@ -405,6 +406,12 @@ impl Ending {
     /// Whether the cluster caused the failure, which then does not count against the job's retry limit.
     pub fn is_clusters_fault(&self) -> bool {
         self.blameless || self.reason.is_clusters_fault()
+    }
+
+    /// Whether the attempt ran out of disk or memory, much of which others held. It may fit elsewhere or later, or grow without limit.
+    #[doc(hidden)]
+    pub fn is_crowded_out(&self) -> bool {
+        self.lacks_room && self.blameless
     }
 }
 

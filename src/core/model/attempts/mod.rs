@@ -10,3 +10,4 @@ pub(super) mod refusal;
 pub(super) mod results;
 pub(super) mod stage;
 pub(super) mod state_set;
+pub(super) mod streaks;

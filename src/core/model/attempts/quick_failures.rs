@@ -1,4 +1,4 @@
-//! Finds the workers that fail the tasks of an array which others run. Such a worker is always free, so it would get most tasks.
+//! The rule for failing workers at feature levels 20 to 23. Later levels use [`Streaks`](crate::model::Streaks).
 
 use std::collections::BTreeMap;
 

@@ -25,7 +25,7 @@ named_enum! {
         Lineage = "lineage",
         /// Any other error of a machine agent.
         Agent = "agent",
-        /// A file system that jobs use is nearly full. The worker takes only cleanup jobs.
+        /// A file system that all jobs use is nearly full. The worker takes only cleanup jobs.
         Disk = "disk",
         /// The jobs of a worker together ran out of memory.
         Memory = "memory",
@@ -41,6 +41,8 @@ named_enum! {
         Failures = "failures",
         /// A machine's clock, or cluster time, is wrong.
         Clock = "clock",
+        /// A file system is filling up, or one that only some jobs use is nearly full.
+        Space = "space",
     }
 }
 

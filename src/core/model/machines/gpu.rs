@@ -2,7 +2,7 @@ use std::{collections::BTreeMap, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Bytes, GpuUuid, ParseUnitError};
+use crate::model::{Bytes, GpuUuid, ParseUnitError, Timestamp};
 
 /// A GPU as reported by its worker. A MIG instance counts as a separate GPU.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +57,38 @@ pub struct GpuUsage {
     pub power: Option<u32>,
     /// Whether VRAM limits are enforced. Older workers do not report this.
     pub guard: Option<VramGuard>,
+    /// The programs outside DRIGS that use the most VRAM, largest first.
+    #[doc(hidden)]
+    pub foreign_programs: Vec<ForeignProgram>,
+}
+
+/// One account's processes of one program that use a GPU outside DRIGS. Any user of the machine can choose the program's name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForeignProgram {
+    pub account: String,
+    pub program: String,
+    /// On the machine's clock.
+    pub since: Timestamp,
+}
+
+impl ForeignProgram {
+    /// The maximum number for one GPU.
+    pub const MAX_LISTED: usize = 3;
+
+    /// Shortens the names, and replaces the characters that could control a terminal or reorder a line.
+    pub fn printable(self) -> Self {
+        let is_plain = |it: char| it.is_alphanumeric() || it.is_ascii_graphic() || it == ' ';
+        let clean = |name: &str| {
+            name.chars().take(64).map(|it| if is_plain(it) { it } else { '?' }).collect()
+        };
+        ForeignProgram { account: clean(&self.account), program: clean(&self.program), ..self }
+    }
+
+    /// Lists programs, as in `ann's python3 since 09:30:00`.
+    pub fn describe(all: &[Self], time: &dyn Fn(Timestamp) -> String) -> String {
+        let one = |it: &Self| format!("{}'s {} since {}", it.account, it.program, time(it.since));
+        Vec::from_iter(all.iter().map(one)).join(", ")
+    }
 }
 
 /// Whether the worker enforces the VRAM limits of jobs that share a GPU.

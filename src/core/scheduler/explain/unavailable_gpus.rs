@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::scheduler::format::MAX_LISTED;
+use crate::scheduler::format::{MAX_LISTED, relative_time};
 use crate::{
-    model::{Bytes, GpuHealth, Layout, WorkerId, counted},
+    model::{Bytes, ForeignProgram, GpuHealth, Layout, WorkerId, counted},
     scheduler::{
         View,
         capacity::{Capacity, GpuCapacity, eligible_gpus},
@@ -57,7 +57,13 @@ fn on_worker(state: &State, view: &View, class: &JobClass, id: WorkerId) -> Vec<
             }
             GpuHealth::Healthy if vram.can_allocate(request) => {}
             GpuHealth::Healthy if vram.as_allocated().can_allocate(request) => {
-                lines.push((describe_excess(vram, &format!("gpu-{} on {name}", gpu.index)), 1));
+                let mut place = format!("gpu-{} on {name}", gpu.index);
+                let programs = view.foreign_programs.get(&gpu.uuid);
+                if let Some(programs) = programs.filter(|_| vram.others > Bytes(0)) {
+                    let time = |at| relative_time(view.now.min(at), view.now);
+                    place += &format!(" ({})", ForeignProgram::describe(programs, &time));
+                }
+                lines.push((describe_excess(vram, &place), 1));
             }
             GpuHealth::Healthy => {}
         }

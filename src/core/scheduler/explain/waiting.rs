@@ -163,7 +163,7 @@ impl Waiting<'_> {
             let retry = expected_time(*not_before, now);
             let why = last.as_ref().and_then(|ending| ending.display_message());
             let why = why.map_or(String::new(), |message| format!(": {message}"));
-            if last.as_ref().is_some_and(|it| it.lacks_room) {
+            if last.as_ref().is_some_and(|it| it.lacks_room && !it.is_crowded_out()) {
                 return Some(format!("{task} waits for disk space, and tries again {retry}{why}"));
             }
             Some(format!("{task} failed{ended} and will be retried {retry}{why}"))
@@ -176,7 +176,8 @@ impl Waiting<'_> {
             let row = self.state.tasks.get(&task)?;
             let TaskStatus::Queued { last: Some(last), .. } = &row.status else { return None };
             let workers = last.lacks_room.then(|| names(self.state, &row.avoid))?;
-            Some(format!("{task} could not start on {workers}: {}", last.display_message()?))
+            let verb = if last.is_crowded_out() { "finish" } else { "start" };
+            Some(format!("{task} could not {verb} on {workers}: {}", last.display_message()?))
         };
         self.state.requeued_awake(self.id).filter_map(line).take(MAX_LISTED).collect()
     }
@@ -283,7 +284,9 @@ impl Waiting<'_> {
         let workers = self.worker_obstacles().into_iter();
         let mut holders: Vec<(Timestamp, WorkerId, Allocation)> = workers
             .filter(|(_, obstacle)| matches!(obstacle, Obstacle::Busy(_)))
-            .flat_map(|(id, _)| allocations(state, id).into_iter().map(move |held| (id, held)))
+            .flat_map(|(id, _)| {
+                allocations(state, self.reasons.view, id).into_iter().map(move |held| (id, held))
+            })
             .map(|(id, held)| (held.deadline.until(now).unwrap_or(Timestamp(u64::MAX)), id, held))
             .filter(|(.., held)| !wants_gpus || !held.resources.gpus.is_empty())
             .collect();

@@ -1,4 +1,4 @@
-//! Workers with a low disk, and preemption between users.
+//! Workers that are short of disk or memory, and preemption between users.
 
 use super::Fixture;
 
@@ -32,4 +32,33 @@ fn under_fair_share_a_priority_preempts_no_other_user() {
         let plan = run(fixture, &format!("{urgent}; plan"));
         assert_eq!(plan.contains("preempt 1.0.1"), preempts, "{urgent}: {plan}");
     }
+}
+
+#[test]
+fn memory_in_use_outside_holds_back_only_the_jobs_that_ask_for_it() {
+    let fixture = &mut Fixture::default();
+    run(fixture, "worker a mem 16G; job j mem 8G; plan; outside-memory a 10G");
+    let plan = run(fixture, "job j mem 2G; job j; follow");
+    assert!(plan.starts_with("2.0 -> a\n3.0 -> a\n"), "{plan}");
+    let why = run(fixture, "explain 1");
+    assert!(why.contains("8G requested, 4G free, 10G in use outside DRIGS"), "{why}");
+    assert_eq!(run(fixture, "outside-memory a 1G; plan"), "1.0 -> a\n");
+}
+
+#[test]
+fn memory_beyond_a_request_is_freed_by_the_end_of_that_attempt() {
+    let fixture = &mut Fixture::default();
+    run(fixture, "level 18; worker a mem 16G; job j preemptible; job j preemptible; follow");
+    run(fixture, "start 1.0.1; start 2.0.1; +1h; excess-memory a 1.0.1 12G");
+    let plan = run(fixture, "job j mem 8G prio 9; plan");
+    assert!(plan.contains("preempt 1.0.1") && !plan.contains("2.0.1"), "{plan}");
+    assert_eq!(run(fixture, "end 1.0.1 SUCCESS; plan"), "3.0 -> a\n");
+}
+
+#[test]
+fn jobs_without_a_memory_request_do_not_starve_one_that_has_it() {
+    let fixture = &mut Fixture::default();
+    run(fixture, "worker a mem 16G; job j; follow; start 1.0.1; excess-memory a 1.0.1 12G");
+    let plan = run(fixture, "job j mem 8G; job j; job j mem 1G; plan");
+    assert!(plan.starts_with("4.0 -> a\n"), "{plan}");
 }

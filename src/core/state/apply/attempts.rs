@@ -4,9 +4,9 @@ use std::{collections::BTreeSet, iter, sync::Arc};
 
 use crate::level::EXIT_IMPLIES_START;
 use crate::level::{
-    ATTEMPTS_FROM_ONE, EXACT_RESULTS_LEVEL, FAILURE_RESET, GANGS, GPU_FAULT_LIMIT, LENDING_LEVEL,
-    LOG_TAILS, MACHINE_FAULT_FIRST, OOM_CAUSES, OVERLAP_LEVEL, PROJECTS_LEVEL, RULES,
-    SHARED_CLUSTER_LEVEL, STAGES_LEVEL, USABLE_GPUS_LEVEL, WAITING_LEVEL, WORKER_TIMES,
+    ATTEMPTS_FROM_ONE, BLAME_LEVEL, EXACT_RESULTS_LEVEL, FAILURE_RESET, GANGS, GPU_FAULT_LIMIT,
+    LENDING_LEVEL, LOG_TAILS, MACHINE_FAULT_FIRST, OOM_CAUSES, OVERLAP_LEVEL, PROJECTS_LEVEL,
+    RULES, SHARED_CLUSTER_LEVEL, STAGES_LEVEL, USABLE_GPUS_LEVEL, WAITING_LEVEL, WORKER_TIMES,
 };
 use crate::model::{
     Attempt, AttemptId, AttemptStage, Batch, Collect as _, EndReason, Ending, Epoch, GpuFaults,
@@ -20,6 +20,8 @@ use crate::state::{
 
 /// Maximum number of consecutive retries after failures caused by the cluster.
 const MAX_CLUSTER_FAILURES: u32 = 16;
+/// How often a task runs again if it is [crowded out](Ending::is_crowded_out) each time after [`STABLE_RUN_TIME`].
+const MAX_LONG_RERUNS: u32 = 4;
 /// Run time after which an attempt resets its task's count of cluster-caused failures. Without the reset, a long job that
 /// outlives many machines would run out of retries.
 const STABLE_RUN_TIME: Millis = Millis::from_secs(600);
@@ -79,6 +81,7 @@ impl State {
         let status = TaskStatus::Active(attempt);
         self.put_task(id, Task { attempts: number, status, given_up: None, ..task });
         self.put_job(id.job, job);
+        self.record_trial(id.job, &slices);
         Ok(vec![Event::AttemptPlaced(AttemptId { task: id, number })])
     }
 
@@ -673,7 +676,8 @@ fn next_retry(
         }
         Some(StopReason::Preempted | StopReason::GangFailed) | None => {}
     }
-    if ending.lacks_room {
+    let is_crowded_out = level >= BLAME_LEVEL && ending.is_crowded_out();
+    if ending.lacks_room && !is_crowded_out {
         let full =
             attempt.parts.iter().filter(is_worker_fault).map(|it| it.slice.worker).into_set();
         // The scheduler returns to an avoided worker only when no other is left. The task then waits before its next round.
@@ -688,7 +692,11 @@ fn next_retry(
     if ending.is_clusters_fault() || port_taken {
         let ran = attempt.started_at.map_or(Millis(0), |started| end.since(started));
         if level >= FAILURE_RESET && ran >= STABLE_RUN_TIME {
-            task.cluster_failures = 0;
+            // A job that leaks must not run for ever.
+            task.cluster_failures = match is_crowded_out {
+                true => task.cluster_failures + MAX_CLUSTER_FAILURES / MAX_LONG_RERUNS - 1,
+                false => 0,
+            };
         }
         task.cluster_failures += 1;
         task.avoid =

@@ -175,6 +175,7 @@ impl State {
             id,
             Job { hold: None, refusals: None, findings: None, preferred, fallback, ..job.clone() },
         );
+        self.forget_streaks(id);
         Ok(vec![Event::JobReleased(id)])
     }
 

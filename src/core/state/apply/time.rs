@@ -36,6 +36,7 @@ impl State {
     fn correct_times(&mut self, gap: Gap) {
         let correct: Correct<'_> = &|time| *time = gap.correct(*time);
         correct(&mut self.counters.now);
+        self.counters.streaks.times_mut().for_each(correct);
         let active = self.active_tasks().map(|(id, ..)| id.job).into_set();
         self.jobs.change_all(|id, job| {
             // The token of a running job with steps is signed with this time.

@@ -134,6 +134,7 @@ fn remove_from_counters(counters: &mut Counters, user: UserName, at: Timestamp) 
         deleted_jobs: _,
         lab: _,
         time_shifts: _,
+        streaks: _,
     } = counters;
     let Settings {
         user_storage_quotas,

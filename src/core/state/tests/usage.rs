@@ -118,6 +118,7 @@ fn unfinished_tasks_are_counted() {
         gpu: world.state.workers.get(&WorkerId(1)).unwrap().gpus[0].uuid.clone(),
         used: Bytes(0),
         foreign: Bytes(0),
+        foreign_programs: Vec::new(),
         desktop: Bytes(0),
         reserved: Bytes(0),
         utilization: Some(25),

@@ -122,6 +122,22 @@ fn a_job_that_filled_a_disk_is_not_retried() {
 }
 
 #[test]
+fn a_job_that_is_crowded_out_runs_again_a_limited_number_of_times() {
+    for (length, attempts) in [("+1m", 17), ("+1h", 5)] {
+        let mut world = cluster();
+        accept(&mut world, "level 24; job j");
+        for attempt in 1..=attempts {
+            let end = format!("end 1.0.{attempt} DISK_FULL blameless no-room");
+            accept(
+                &mut world,
+                &format!("+1h; place 1.0 on a; start 1.0.{attempt}; {length}; {end}"),
+            );
+        }
+        assert!(world.state.jobs.get(&JobId(1)).unwrap().is_finished());
+    }
+}
+
+#[test]
 fn a_removal_separates_the_datasets_of_two_people_even_if_time_goes_back() {
     let mut world = cluster();
     accept(&mut world, "level 23; +100h");

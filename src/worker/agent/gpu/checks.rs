@@ -150,8 +150,13 @@ impl Check {
     fn collect(&mut self) {
         let Some(running) = &mut self.running else { return };
         let Ok(answer) = running.answer.try_recv() else { return };
-        // Matching versions do not show that an earlier fault is gone.
-        if running.is_full || answer.is_err() {
+        let is_full = running.is_full;
+        // Neither matching versions nor an unclear answer show that an earlier fault is gone.
+        let is_news = match judge(&answer, self.modes) {
+            Verdict::Unknown(_) => !matches!(self.verdict(), Verdict::Unusable { .. }),
+            Verdict::Usable | Verdict::Unusable { .. } => is_full || answer.is_err(),
+        };
+        if is_news {
             self.answer = Some(answer);
         }
         self.running = None;

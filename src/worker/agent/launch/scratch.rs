@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use tracing::warn;
 
 use crate::data::attempt_dir::{DataDir, Launch, Scratch};
-use crate::system::env::{MPS, TMPDIR};
+use crate::system::env::TMPDIR;
 use crate::system::sys;
 use drigs_core::model::{JobSpec, submit_context};
 
@@ -48,9 +48,7 @@ impl ScratchPlanner {
         let root = self.root.as_ref().filter(|_| !has_own && !launch.is_contained());
         let mut dirs =
             launch.preferred_dir.iter().chain([&launch.working_dir]).chain(launch.env.get(TMPDIR));
-        // The MPS daemon and its clients communicate through the machine's shared memory.
-        let needs_host =
-            launch.env.contains_key(MPS) || dirs.any(|it| Path::new(it).starts_with(SHM));
+        let needs_host = dirs.any(|it| Path::new(it).starts_with(SHM));
         Scratch {
             tmp: root.map(|it| it.join(format!("{PREFIX}{:.10}", hash.as_str()))),
             shared_memory: self.can_mount && launch.container.is_none() && !needs_host,

@@ -3,17 +3,16 @@
 
 mod recording;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
-use rustix::time::{ClockId, clock_gettime};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
 use self::recording::{FIRST_STEP, Recording};
 use super::gpu::guard::Tenant;
 use crate::data::attempt_dir::{DataDir, Exit, Found, FoundState, Launch};
-use crate::system::clock::BootTime;
+use crate::system::clock::{BootTime, thread_cpu_time};
 use crate::system::docker::Contained;
 use crate::system::gpu::GpuSnapshot;
 use crate::system::process::{Process, Stat};
@@ -213,8 +212,4 @@ impl Entry {
             saved_at: BootTime::now(),
         }
     }
-}
-
-fn thread_cpu_time() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }

@@ -1,99 +1,218 @@
-//! Keeps jobs from taking the last space or inodes of the file systems that they share.
+//! Keeps jobs from taking the last memory, space or inodes of the machine, and finds the [cause](ledger) when they run short.
 //!
-//! As a file system runs [low](crate::system::space::Space::minimum), the worker evicts caches, then takes only cleanup jobs, and then
-//! stops the largest writer. Measuring and deleting can take minutes, so each has a thread.
+//! As a file system fills up, the worker warns, evicts caches, holds back the jobs that need it, and then stops the cause. Measuring
+//! and deleting files can take minutes, so each has a thread, and memory has a third.
 
-mod gauge;
+mod job;
+mod ledger;
+mod memory;
 mod monitor;
+mod owners;
 mod places;
+mod sampler;
 mod survey;
+mod watch;
 
 use std::{
-    io,
-    path::PathBuf,
+    collections::BTreeMap,
     sync::{Arc, mpsc},
-    time::{Duration, Instant},
+    thread,
+    time::Duration,
 };
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use tokio::sync::{oneshot, watch};
+use parking_lot::Mutex;
+use tokio::{
+    sync::{self, oneshot},
+    time::timeout,
+};
 
+use self::ledger::{Blame, Verdict};
 use self::monitor::{Failure, Monitor, Request, Status};
-use super::config::Config;
-use crate::{data::attempt_dir::DataDir, system::space::Space};
-use drigs_core::model::{AttemptId, EndReason, Ending, Problem};
+use self::{memory::Memory, places::Place, sampler::Sampler};
+use super::{attempts::Attempts, config::Config};
+use crate::data::attempt_dir::{DataDir, Exit, OOM_BY_OTHERS, outcome_now};
+use crate::system::{account::Account, clock::BootTime, gpu::GpuSnapshot, machine, space::Space};
+use drigs_core::model::{
+    Assignment, AttemptId, Bytes, Collect as _, EndReason, Ending, Gpu, HostPaths, JobSpec, Problem,
+};
+use drigs_core::scheduler::MeasuredMemory;
 
-/// The agent's handle to the [`Monitor`]. Dropping it ends the thread.
+/// The agent's handle to the [`Monitor`] and the [`Sampler`]. Dropping it ends their threads.
 pub struct Pressure {
-    is_enabled: bool,
-    watched: Vec<PathBuf>,
+    /// The memory on offer, if the cluster has protection.
+    offer: Option<Bytes>,
+    watched: Vec<Place>,
     requests: mpsc::Sender<Request>,
-    status: watch::Receiver<Status>,
-    stops: tokio::sync::mpsc::Receiver<(AttemptId, String)>,
+    status: sync::watch::Receiver<Status>,
+    memory: Arc<Mutex<Memory>>,
+    measured: sync::watch::Receiver<MeasuredMemory>,
+    disk_stops: sync::mpsc::Receiver<(AttemptId, Verdict)>,
+    memory_stops: sync::mpsc::Receiver<(AttemptId, Verdict)>,
+    /// The verdicts on attempts that were stopped or killed, each with the end to which it applies.
+    verdicts: BTreeMap<AttemptId, (EndReason, Verdict)>,
     judged: FuturesUnordered<BoxFuture<'static, Event>>,
 }
 
 pub enum Event {
-    /// [`Pressure::problem`] has changed.
+    /// Something that the worker reports has changed.
     Changed,
-    /// The attempt must be stopped, for this reason.
-    Stop(AttemptId, String),
+    /// The attempt must be stopped, with this explanation.
+    Stop(AttemptId, EndReason, String),
     /// The outcome that [`Pressure::judge`] held back.
     Judged(AttemptId, Ending),
 }
 
 /// After this time without an answer, a failure counts as the job's own.
 const JUDGE_TIMEOUT: Duration = Duration::from_secs(120);
+/// A directory that takes longer to find is not on a local disk.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Pressure {
-    pub fn start(config: Arc<Config>, dir: DataDir) -> io::Result<Pressure> {
+    pub fn start(config: Arc<Config>, dir: DataDir) -> anyhow::Result<Pressure> {
         let watched = places::watched(&dir, &config.run_as);
         let ((requests, inbox), (publish, status)) =
-            (mpsc::channel(), watch::channel(Status::default()));
-        let (stop, stops) = tokio::sync::mpsc::channel(1);
-        let monitor = Monitor::new(config, dir, &watched, publish, stop)?;
-        std::thread::Builder::new()
-            .name(String::from("disk-pressure"))
-            .spawn(move || monitor.run(&inbox))?;
+            (mpsc::channel(), sync::watch::channel(Status::default()));
+        let (stop, disk_stops) = sync::mpsc::channel(1);
+        let monitor = Monitor::new(config, dir.clone(), &watched, publish, stop)?;
+        thread::Builder::new().name("disk-pressure".into()).spawn(move || monitor.run(&inbox))?;
+
+        let memory = Arc::new(Mutex::new(Memory::default()));
+        memory.lock().total = machine::memory()?.0;
+        let (publish, measured) = sync::watch::channel(MeasuredMemory::default());
+        let (stop, memory_stops) = sync::mpsc::channel(1);
+        let sampler = Sampler { dir, memory: memory.clone(), measured: publish, stop };
+        thread::Builder::new().name("memory-pressure".into()).spawn(move || sampler.run())?;
+        let (offer, verdicts, judged) = Default::default();
         Ok(Pressure {
-            is_enabled: false,
+            offer,
             watched,
             requests,
             status,
-            stops,
-            judged: FuturesUnordered::new(),
+            memory,
+            measured,
+            disk_stops,
+            memory_stops,
+            verdicts,
+            judged,
         })
     }
 
-    pub fn enable(&mut self, is_enabled: bool) {
-        self.is_enabled = is_enabled;
-        let _ = self.requests.send(Request::Enable(is_enabled));
+    pub fn enable(&mut self, offer: Option<Bytes>) {
+        (self.offer, self.memory.lock().offer) = (offer, offer.map(|it| it.0));
+        let _ = self.requests.send(Request::Enable(offer.is_some()));
     }
 
-    /// Returns the problem of a file system that is low.
-    pub fn problem(&self) -> Option<Problem> {
-        self.status.borrow().problem.clone()
+    pub fn problems(&self) -> impl Iterator<Item = Problem> + use<> {
+        let Status { problem, warning, .. } = self.status.borrow().clone();
+        problem.into_iter().chain(warning)
     }
 
-    /// Holds back a failure that another user may have caused by filling a disk. Returns any other outcome at once.
-    pub fn judge(&mut self, attempt: AttemptId, mut outcome: Ending) -> Option<Ending> {
+    pub fn measured(&self) -> MeasuredMemory {
+        self.memory.lock().measured()
+    }
+
+    /// Says why a job cannot start, if a file system that all jobs need is low.
+    pub fn low_disk(&self, spec: &JobSpec) -> Option<String> {
+        Some(self.status.borrow().problem.as_ref().filter(|_| !is_cleanup(spec))?.cause.clone())
+    }
+
+    /// Says why a job cannot start, if the leader placed it before it knew of the memory in use outside DRIGS.
+    pub fn low_memory(&self, spec: &JobSpec) -> Option<String> {
+        let outside = self.measured.borrow().outside;
+        (outside.0 > 0 && spec.request.memory > self.offer? - outside)
+            .then(|| format!("{outside} of the worker's memory is in use outside DRIGS"))
+    }
+
+    pub fn has_low_home(&self) -> bool {
+        !self.status.borrow().low_homes.is_empty()
+    }
+
+    /// Refuses a job whose home or working directory is on a low file system.
+    pub async fn check_home(
+        &mut self,
+        spec: &JobSpec,
+        account: Option<Account>,
+    ) -> Result<(), Ending> {
+        let dirs =
+            [account.map(|it| it.home), spec.working_dir.clone(), HostPaths::of(spec).directory];
+        let lookup = drigs_client::spawn_blocking(move || places::devices(dirs.iter().flatten()));
+        let Ok(Ok(devices)) = timeout(LOOKUP_TIMEOUT, lookup).await else { return Ok(()) };
+        let status = self.status.borrow();
+        match devices.iter().find_map(|it| status.low_homes.get(it)).filter(|_| !is_cleanup(spec)) {
+            Some(why) => Err(Ending { lacks_room: true, ..outcome_now(EndReason::NodeLost, why) }),
+            None => Ok(()),
+        }
+    }
+
+    pub fn on_gpu_poll(&self, attempts: &Attempts, snapshot: &GpuSnapshot) {
+        if matches!(&snapshot.gpus[..], [gpu] if Gpu::is_unified_model(&gpu.model)) {
+            let uses = attempts.assigned().filter_map(|it| {
+                let used = attempts.tenant(it)?.peak_vram(&snapshot.readings)?;
+                Some((it.attempt, (used.0, it.spec.request.gpus.memory.unwrap_or_default().0)))
+            });
+            self.memory.lock().cuda = uses.into_map();
+        }
+    }
+
+    /// Judges a job that the OOM killer has ended, unless its own limit was the cause. Returns the explanation.
+    pub fn on_exit(&mut self, assignment: &Assignment, exit: &Exit) -> Option<String> {
+        let (attempt, request, mut memory) =
+            (assignment.attempt, assignment.slice.memory.0, self.memory.lock());
+        // Docker does not tell which limit was reached.
+        let is_unknown = assignment.spec.uses_container() && memory.was_short(BootTime::now());
+        if !exit.oom_killed
+            || exit.to_ending().reason != EndReason::OutOfMemoryHost
+            || !(request == 0 || exit.oom_by_others || is_unknown)
+        {
+            return None;
+        }
+        let (mut blame, text) = memory.on_kill(attempt, exit.max_rss_bytes.saturating_sub(request));
+        if exit.oom_by_others && blame == Blame::Crowded {
+            blame = Blame::Outside;
+        }
+        self.verdicts.insert(attempt, (EndReason::OutOfMemoryHost, (blame, text.clone())));
+        Some(text)
+    }
+
+    /// Adds to an outcome who caused the shortage that ended the job. Holds back a failure that a full disk may have caused.
+    pub fn judge(
+        &mut self,
+        attempt: AttemptId,
+        spec: Option<&JobSpec>,
+        mut outcome: Ending,
+    ) -> Option<Ending> {
+        if let Some((_, (blame, text))) =
+            self.verdicts.remove(&attempt).filter(|it| it.0 == outcome.reason)
+        {
+            blame.apply(&mut outcome);
+            match &mut outcome.message {
+                Some(message) if message.contains(&text) => {}
+                Some(message) if message.contains(OOM_BY_OTHERS) => {
+                    *message = message.replace(OOM_BY_OTHERS, &text)
+                }
+                Some(_) | None => outcome.append_message(&text),
+            }
+        }
         let has_failed =
             matches!(outcome.reason, EndReason::Exit | EndReason::Signal | EndReason::StartFailed);
-        let is_low = |path: &PathBuf| Space::of(path).is_ok_and(Space::is_low);
-        if !self.is_enabled
+        let is_low = |place: &Place| Space::of(&place.path).is_ok_and(Space::is_low);
+        if self.offer.is_none()
             || !has_failed
-            || !(*self.status.borrow() != Status::default() || self.watched.iter().any(is_low))
+            || spec.is_some_and(is_cleanup)
+            || !(self.status.borrow().was_full || self.watched.iter().any(is_low))
         {
             return Some(outcome);
         }
-        let (reply, excuse) = oneshot::channel();
-        let ran_for = outcome.ran_for.unwrap_or_default().to_duration();
-        let failure = Failure { attempt, failed_at: Instant::now(), ran_for, reply };
-        let _ = self.requests.send(Request::Judge(failure));
+        let (reply, verdict) = oneshot::channel();
+        let _ = self.requests.send(Request::Judge(Failure { attempt, reply }));
         let judged = async move {
-            if let Ok(Ok(excuse)) = tokio::time::timeout(JUDGE_TIMEOUT, excuse).await {
-                outcome.append_message(&excuse);
-                outcome.reason = EndReason::NodeLost;
+            if let Ok(Ok((blame, text))) = timeout(JUDGE_TIMEOUT, verdict).await {
+                blame.apply(&mut outcome);
+                outcome.append_message(&text);
+                if outcome.blameless {
+                    outcome.reason = EndReason::NodeLost;
+                }
             }
             Event::Judged(attempt, outcome)
         };
@@ -103,11 +222,22 @@ impl Pressure {
 
     /// Cancel safe.
     pub async fn next(&mut self) -> Event {
-        tokio::select! {
-            Ok(()) = self.status.changed() => Event::Changed,
-            Some((attempt, why)) = self.stops.recv() => Event::Stop(attempt, why),
-            Some(event) = self.judged.next() => event,
+        let (reason, (attempt, verdict)) = tokio::select! {
+            Ok(()) = self.status.changed() => return Event::Changed,
+            Ok(()) = self.measured.changed() => return Event::Changed,
+            Some(stop) = self.disk_stops.recv() => (EndReason::DiskFull, stop),
+            Some(stop) = self.memory_stops.recv() => (EndReason::OutOfMemoryHost, stop),
+            Some(event) = self.judged.next() => return event,
             else => std::future::pending().await,
-        }
+        };
+        let (reason, (_, text)) = self.verdicts.entry(attempt).or_insert((reason, verdict));
+        Event::Stop(attempt, *reason, text.clone())
     }
 }
+
+fn is_cleanup(spec: &JobSpec) -> bool {
+    spec.labels.contains_key(JobSpec::CLEANUP_LABEL)
+}
+
+#[cfg(test)]
+mod tests;

@@ -16,24 +16,49 @@ pub struct Mounts(Vec<(PathBuf, bool)>);
 
 const HOMES: [&str; 2] = [private_account::ROOT, "/home"];
 
-/// Returns one directory on each local file system that all jobs depend on.
-pub fn watched(data: &DataDir, run_as: &RunAs) -> Vec<PathBuf> {
+/// A local file system to which jobs write.
+#[derive(Clone)]
+pub struct Place {
+    /// One of its directories.
+    pub path: PathBuf,
+    pub device: u64,
+    /// Whether it only has homes, so that the jobs of other accounts do not need it.
+    pub is_optional: bool,
+}
+
+pub fn watched(data: &DataDir, run_as: &RunAs) -> Vec<Place> {
     let homes = match run_as {
         RunAs::Agent => Vec::from_iter(env::home_dir()),
         RunAs::SameName | RunAs::User(_) => HOMES.map(PathBuf::from).into(),
     };
     let (mounts, mut seen) = (Mounts::read(), BTreeSet::new());
-    let all = [data.root().to_owned(), env::temp_dir(), "/tmp".into()].into_iter().chain(homes);
+    let all = [data.root().to_owned(), env::temp_dir(), "/tmp".into()].map(|it| (it, false));
+    let all = all.into_iter().chain(homes.into_iter().map(|it| (it, *run_as != RunAs::Agent)));
     // The directory of the private homes exists only after the first job.
-    let existing = all.filter_map(|path| {
-        mounts.local(&path).or_else(|| {
+    let existing = all.filter_map(|(path, is_optional)| {
+        let path = mounts.local(&path).or_else(|| {
             mounts.local(path.parent().filter(|_| path == Path::new(private_account::ROOT))?)
-        })
+        })?;
+        Some(Place { device: path.metadata().ok()?.dev(), path, is_optional })
     });
-    existing.filter(|it| it.metadata().is_ok_and(|it| seen.insert(it.dev()))).collect()
+    existing.filter(|it| seen.insert(it.device)).collect()
 }
 
-/// Returns the directories that belong to no attempt, each before those that contain it.
+/// Returns the local file systems that have any of `dirs`.
+pub fn devices<'a>(dirs: impl IntoIterator<Item = &'a String>) -> Vec<u64> {
+    let mounts = Mounts::read();
+    let device = |dir| Some(mounts.local(Path::new(dir))?.metadata().ok()?.dev());
+    dirs.into_iter().filter_map(device).collect()
+}
+
+/// Returns the outermost directory of `uid` that contains `file`, or else its parent.
+pub fn around(file: &Path, uid: u32) -> Option<PathBuf> {
+    let mut dirs = file.ancestors().skip(1).filter(|it| it.parent().is_some());
+    let is_own = |dir: &&Path| uid != 0 && dir.metadata().is_ok_and(|it| it.uid() == uid);
+    dirs.clone().take_while(is_own).last().or_else(|| dirs.next()).map(Path::to_owned)
+}
+
+/// Returns the directories that belong to no attempt.
 pub fn shared(data: &DataDir, mounts: &Mounts) -> Vec<PathBuf> {
     let homes = HOMES
         .iter()
@@ -45,9 +70,9 @@ pub fn shared(data: &DataDir, mounts: &Mounts) -> Vec<PathBuf> {
     list(data.root().to_owned()).chain(homes).chain(temporary).collect()
 }
 
-/// Returns the directories of the attempts, also of those that have ended.
-pub fn attempts(data: &DataDir) -> impl Iterator<Item = (PathBuf, AttemptId)> {
-    list(data.attempts()).chain(list(data.finished())).filter_map(|dir| {
+/// Returns the directories of attempts in `parent`.
+pub fn attempts(parent: PathBuf) -> impl Iterator<Item = (PathBuf, AttemptId)> {
+    list(parent).filter_map(|dir| {
         let attempt = dir.file_name()?.to_str()?.parse().ok()?;
         Some((dir, attempt))
     })

@@ -1,213 +1,183 @@
-//! Measures who holds the space of a file system, and who has written to it recently. Everything here blocks.
+//! Measures who holds the space of a file system. Everything here blocks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
+    env,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
-use nix::unistd::User;
 use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxFlags, StatxTimestamp, makedev, statx};
 
 use super::{
-    gauge::Written,
+    job::{Job, account_name},
+    owners::{File, FileId, Owners, Writer},
     places::{self, Mounts},
 };
-use crate::data::attempt_dir::{DataDir, Launch, TMP_LINK};
-use crate::system::process::{Process, read_kernel_file, subtree};
+use crate::data::attempt_dir::{DataDir, TMP_LINK};
+use crate::system::clock::CLOCK_TICK;
 use crate::system::space::{Amount, Resource};
 use crate::system::tree::{self, Next};
-use crate::system::usage::container_root;
-use drigs_core::model::{AttemptId, Sort as _};
+use drigs_core::model::{AttemptId, Collect as _, Sort as _};
 
-/// A running attempt.
-pub struct Writer {
-    pub launch: Launch,
-    processes: Vec<Process>,
-}
-
-#[derive(Default)]
-pub struct Survey {
-    /// What each uid has in each directory.
-    held: BTreeMap<(u32, PathBuf), u64>,
-    /// The files that an attempt has open, or in its own directories.
-    pub own: BTreeMap<AttemptId, Written>,
-    /// The other files, by uid.
-    pub shared: BTreeMap<u32, Written>,
-    /// All files, by uid.
-    pub accounts: BTreeMap<u32, Written>,
+/// Takes the surveys of one resource of one file system.
+pub struct Surveyor {
+    device: u64,
+    resource: Resource,
+    owners: Owners,
+    /// The Unix time at which the previous survey began.
+    since: Duration,
+    /// The directories in which attempts were seen to create files.
+    found: BTreeMap<PathBuf, AttemptId>,
+    /// What each uid had in each directory.
+    holdings: BTreeMap<(u32, PathBuf), u64>,
 }
 
 /// A directory with more entries is measured only in part.
 const MAX_ENTRIES: usize = 1_000_000;
+const MAX_FOUND_DIRS: usize = 256;
 const MAX_HOLDERS: usize = 3;
 const FIELDS: StatxFlags = StatxFlags::BASIC_STATS.union(StatxFlags::BTIME);
 
-/// Returns the uid that owns the files of a job.
-pub fn uid_of(launch: &Launch) -> u32 {
-    let account = launch.dirs.as_ref().and_then(|it| it.account.as_ref());
-    account.map_or_else(|| rustix::process::geteuid().as_raw(), |it| it.uid)
-}
-
-pub fn account_name(uid: u32) -> String {
-    User::from_uid(uid.into()).ok().flatten().map_or_else(|| format!("uid {uid}"), |it| it.name)
-}
-
-impl Writer {
-    pub fn all(data: &DataDir) -> Vec<Writer> {
-        let read = |entry: fs::DirEntry| {
-            let dir = data.attempt(entry.file_name().to_str()?.parse().ok()?);
-            let shim =
-                dir.claimed().ok()??.0.shim.filter(|it| it.is_alive() && dir.exit().is_none())?;
-            let launch = dir.prepared().ok()?.launch;
-            let roots =
-                launch.container.as_ref().and_then(container_root).into_iter().chain([shim]);
-            let processes = roots
-                .flat_map(|root| subtree(root.pid).into_iter().map(|it| it.process).chain([root]));
-            Some(Writer { processes: processes.collect(), launch })
-        };
-        fs::read_dir(data.attempts()).into_iter().flatten().flatten().filter_map(read).collect()
+impl Surveyor {
+    pub fn new(device: u64, resource: Resource) -> Surveyor {
+        let (owners, found, holdings) = Default::default();
+        Surveyor { device, resource, owners, since: unix_time(), found, holdings }
     }
 
-    /// Returns the bytes that the attempt has written anywhere. The kernel adds those of an ended process to its parent's.
-    pub fn wrote(&self) -> u64 {
-        let of_process = |process: &Process| {
-            let text = read_kernel_file(&process.proc_dir().join("io")).ok()?;
-            // The first has all calls of `write`, and the second also the writes to mapped files.
-            let value =
-                |name| text.lines().find_map(|it| it.strip_prefix(name)?.parse::<u64>().ok());
-            value("wchar: ").max(value("write_bytes: "))
-        };
-        self.processes.iter().filter_map(of_process).sum()
-    }
-
-    /// Returns the regular files that are open for writing, also deleted ones.
-    fn open_files(&self) -> impl Iterator<Item = Statx> {
-        let links = self
-            .processes
-            .iter()
-            .flat_map(|it| fs::read_dir(it.proc_dir().join("fd")))
-            .flatten()
-            .flatten();
-        // The link's permissions show the descriptor's access mode.
-        let writable = links.filter(|it| it.metadata().is_ok_and(|it| it.mode() & 0o200 != 0));
-        let files =
-            writable.filter_map(|it| statx(CWD, it.path(), AtFlags::STATX_DONT_SYNC, FIELDS).ok());
-        files.filter(|it| FileType::from_raw_mode(it.stx_mode.into()).is_file())
-    }
-}
-
-impl Survey {
-    /// Measures the file system of `path`. Files count as written from the Unix time `since` on.
+    /// Returns each job's total. The free amount has fallen by `lost` since the previous call. A *complete* survey also measures the
+    /// directories that no job uses.
     pub fn take(
+        &mut self,
         data: &DataDir,
-        path: &Path,
-        resource: Resource,
-        since: Duration,
-        writers: &[Writer],
-    ) -> Survey {
-        let (mut survey, mounts) = (Survey::default(), Mounts::read());
-        let Ok(device) = path.metadata().map(|it| it.dev()) else { return survey };
-        let (mut open, mut dirs) = (BTreeSet::new(), Vec::new());
-        for (dir, attempt) in places::attempts(data) {
-            dirs.extend([dir.join(TMP_LINK), dir].map(|it| (it, Some(attempt))));
-        }
-        for writer @ Writer { launch, .. } in writers {
-            for file in writer.open_files() {
-                if makedev(file.stx_dev_major, file.stx_dev_minor) == device
-                    && open.insert(file.stx_ino)
-                {
-                    survey.add(Some(launch.attempt), &file, resource, since);
-                }
-            }
-        }
-        let root = mounts.local(data.root());
-        let is_outside = |dir: &PathBuf| root.as_ref().is_none_or(|it| !dir.starts_with(it));
-        let working = writers
-            .iter()
-            .flat_map(|it| it.launch.preferred_dir.iter().chain([&it.launch.working_dir]));
-        dirs.extend(
-            places::shared(data, &mounts)
-                .into_iter()
-                .chain(working.filter_map(|it| mounts.local(Path::new(it))).filter(is_outside))
-                .map(|it| (it, None)),
-        );
-        let mut roots = BTreeSet::new();
-        let mut is_new = |dir: &PathBuf| {
-            dir.metadata()
-                .is_ok_and(|it| it.is_dir() && it.dev() == device && roots.insert(it.ino()))
-        };
-        let dirs =
-            Vec::from_iter(dirs.into_iter().filter_map(|(dir, attempt)| {
-                Some((mounts.local(&dir).filter(&mut is_new)?, attempt))
-            }));
-        for (dir, attempt) in dirs {
+        jobs: &[Job],
+        lost: u64,
+        is_complete: bool,
+    ) -> BTreeMap<AttemptId, u64> {
+        let began = unix_time();
+        let writer =
+            |it: &Job| Writer { uid: it.uid(), own: 0, wrote: it.wrote(), ended_at: it.ended_at };
+        let mut writers = jobs.iter().map(|it| (it.launch.attempt, writer(it))).into_map();
+        self.found.retain(|_, attempt| writers.contains_key(attempt));
+        self.holdings.clear();
+        let mut files = self.open_files(jobs);
+        let open = files.keys().map(|id| (id.0, *id)).into_map();
+        let roots = self.roots(data, jobs, is_complete);
+        for (dir, attempt) in roots.values() {
             let (mut held, mut entries) = (BTreeMap::<u32, u64>::new(), 0);
             // What was measured before an error still counts.
-            let _ = tree::walk(&dir, &mut |parent, name, stat| {
-                *held.entry(stat.st_uid).or_default() +=
-                    resource.of(Amount::of_file(stat.st_blocks.unsigned_abs()));
-                if stat.st_ctime.unsigned_abs() >= since.as_secs()
-                    && !open.contains(&stat.st_ino)
-                    && let Ok(file) = statx(parent, name, AtFlags::SYMLINK_NOFOLLOW, FIELDS)
+            let _ = tree::walk(dir, &mut |parent, name, stat| {
+                // Links to a cache take no space.
+                if attempt.is_none()
+                    || stat.st_nlink == 1
+                    || FileType::from_raw_mode(stat.st_mode).is_dir()
                 {
-                    survey.add(attempt, &file, resource, since);
+                    *held.entry(stat.st_uid).or_default() +=
+                        self.resource.of(Amount::of_file(stat.st_blocks.unsigned_abs()));
+                }
+                let is_recent = stat.st_ctime.unsigned_abs() >= self.since.as_secs();
+                if attempt.is_some() {
+                    open.get(&stat.st_ino).inspect(|id| _ = files.remove(id));
+                } else if (is_recent || self.owners.knows(stat.st_ino))
+                    && let Ok(stat) = statx(parent, name, AtFlags::SYMLINK_NOFOLLOW, FIELDS)
+                    && let Some((id, file)) = self.file(&stat)
+                {
+                    files.entry(id).or_insert(file);
                 }
                 entries += 1;
                 match () {
                     () if entries >= MAX_ENTRIES => Next::Stop,
-                    () if roots.contains(&stat.st_ino) => Next::Skip,
+                    () if roots.contains_key(&stat.st_ino) => Next::Skip,
                     () => Next::Enter,
                 }
             });
-            survey.held.extend(held.into_iter().map(|(uid, amount)| ((uid, dir.clone()), amount)));
+            if let Some(writer) = attempt.and_then(|it| writers.get_mut(&it)) {
+                writer.own += held.values().sum::<u64>();
+            }
+            self.holdings
+                .extend(held.into_iter().map(|(uid, amount)| ((uid, dir.clone()), amount)));
         }
-        survey
-    }
-
-    /// Lets older files count only for the part of `lost` that new files do not explain.
-    pub fn limit_changes(&mut self, lost: u64) {
-        let rest = lost.saturating_sub(self.accounts.values().map(|it| it.created).sum());
-        for written in
-            self.own.values_mut().chain(self.shared.values_mut()).chain(self.accounts.values_mut())
-        {
-            written.changed = written.changed.min(rest);
-        }
+        self.since = began;
+        self.owners.update(&writers, &files, lost)
     }
 
     /// Describes the largest holdings of at least `least`.
-    pub fn holders(&self, resource: Resource, least: u64) -> String {
-        let mut all = Vec::from_iter(self.held.iter().filter(|(_, it)| **it >= least));
+    pub fn holders(&self, least: u64) -> String {
+        let mut all = Vec::from_iter(self.holdings.iter().filter(|(_, it)| **it >= least));
         all.order_by_key(|(_, amount)| std::cmp::Reverse(**amount));
         let describe = |((uid, dir), amount): (&(u32, PathBuf), &u64)| {
-            format!("; {} has {} in {}", account_name(*uid), resource.show(*amount), dir.display())
+            format!(
+                "; {} has {} in {}",
+                account_name(*uid),
+                self.resource.show(*amount),
+                dir.display()
+            )
         };
         all.into_iter().take(MAX_HOLDERS).map(describe).collect()
     }
 
-    fn add(
-        &mut self,
-        attempt: Option<AttemptId>,
-        file: &Statx,
-        resource: Resource,
-        since: Duration,
-    ) {
-        let is_recent =
-            |at: StatxTimestamp| Duration::new(at.tv_sec.unsigned_abs(), at.tv_nsec) >= since;
-        let place = match attempt {
-            Some(attempt) => self.own.entry(attempt).or_default(),
-            None => self.shared.entry(file.stx_uid).or_default(),
-        };
-        let size = resource.of(Amount::of_file(file.stx_blocks));
-        for written in [place, self.accounts.entry(file.stx_uid).or_default()] {
-            // The birth time is zero where the file system has none.
-            match (is_recent(file.stx_btime), is_recent(file.stx_ctime)) {
-                (true, _) => written.created += size,
-                (false, true) => written.changed += size,
-                (false, false) => {}
+    fn open_files(&mut self, jobs: &[Job]) -> BTreeMap<FileId, File> {
+        let mut files = BTreeMap::new();
+        for (job, link) in jobs.iter().flat_map(|job| job.open_files().map(move |it| (job, it))) {
+            let stat = statx(CWD, &link, AtFlags::STATX_DONT_SYNC, FIELDS).ok();
+            let stat = stat.filter(|it| FileType::from_raw_mode(it.stx_mode.into()).is_file());
+            let Some((id, file)) = stat.and_then(|it| self.file(&it)) else { continue };
+            files.insert(id, File { opened_by: Some(job.launch.attempt), ..file });
+            if file.is_new && self.found.len() < MAX_FOUND_DIRS {
+                let dir = link.read_link().ok().and_then(|it| places::around(&it, file.uid));
+                self.found.extend(dir.map(|it| (it, job.launch.attempt)));
             }
         }
+        files
     }
+
+    /// Returns the directories to measure by inode, each with the attempt whose own it is.
+    fn roots(
+        &self,
+        data: &DataDir,
+        jobs: &[Job],
+        is_complete: bool,
+    ) -> BTreeMap<u64, (PathBuf, Option<AttemptId>)> {
+        let (mounts, mut roots) = (Mounts::read(), BTreeMap::new());
+        let mut add = |dir: &Path, attempt| {
+            let dir = mounts.local(dir)?;
+            let stat = dir.metadata().ok().filter(|it| it.is_dir() && it.dev() == self.device)?;
+            Some(roots.entry(stat.ino()).or_insert((dir, attempt)).0.clone())
+        };
+        let finished = is_complete.then(|| places::attempts(data.finished())).into_iter().flatten();
+        let mut own = BTreeSet::new();
+        for (dir, attempt) in places::attempts(data.attempts()).chain(finished) {
+            own.extend([dir.join(TMP_LINK), dir].iter().filter_map(|it| add(it, Some(attempt))));
+        }
+        let mut others = if is_complete { places::shared(data, &mounts) } else { Vec::new() };
+        for Job { launch, .. } in jobs {
+            let dirs = launch.preferred_dir.iter().chain(launch.env.get("HOME"));
+            others.extend(dirs.chain([&launch.working_dir]).map(PathBuf::from));
+            others.extend([env::temp_dir(), data.root().to_owned()]);
+        }
+        for dir in others.iter().chain(self.found.keys()).filter_map(|it| mounts.local(it)) {
+            if !dir.ancestors().any(|it| own.contains(it)) {
+                add(&dir, None);
+            }
+        }
+        roots
+    }
+
+    /// Returns a file of this file system if it is known or has changed.
+    fn file(&self, stat: &Statx) -> Option<(FileId, File)> {
+        let time = |at: StatxTimestamp| Duration::new(at.tv_sec.unsigned_abs(), at.tv_nsec);
+        // The birth time is zero where the file system has none.
+        let (born_at, changed_at) = (time(stat.stx_btime), time(stat.stx_ctime));
+        let size = self.resource.of(Amount::of_file(stat.stx_blocks));
+        let is_new = born_at >= self.since;
+        let file = File { uid: stat.stx_uid, size, is_new, changed_at, opened_by: None };
+        let is_here = makedev(stat.stx_dev_major, stat.stx_dev_minor) == self.device;
+        (is_here && (changed_at >= self.since || self.owners.knows(stat.stx_ino)))
+            .then_some(((stat.stx_ino, born_at), file))
+    }
+}
+
+fn unix_time() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(CLOCK_TICK)
 }

@@ -55,8 +55,8 @@ use drigs_client::{
     spawn_blocking,
 };
 use drigs_core::model::{
-    Assignment, AttemptId, EndReason, Ending, Epoch, HostPaths, HostStatus, IndexSet, JobSpec,
-    Millis, StopReason,
+    Assignment, AttemptId, EndReason, Ending, Epoch, HostPaths, HostStatus, IndexSet, Millis,
+    StopReason,
 };
 
 pub struct Runner {
@@ -192,9 +192,9 @@ impl Runner {
         self.removals.update(welcome, self.config.ways.tls());
         self.gpus.follow(&welcome.gpus, welcome.maintenance);
         self.attempts.needs_report = true;
-        self.pressure.enable(welcome.protection);
         self.transfers.room.enable(welcome.protection);
         self.builder.set_cluster(&welcome.cluster_id, welcome.protection).await;
+        self.pressure.enable(welcome.protection.then(|| self.builder.memory()));
     }
 
     /// Shuts the runner down and leaves all jobs running. Removes the worker's cgroups if no job needs them.
@@ -234,10 +234,13 @@ impl Runner {
         let attempts: Vec<_> = self.attempts.reports().collect();
         let waits = self.transfers.room.current();
         waits.iter().for_each(|(attempt, reason)| self.attempts.add_warning(*attempt, reason));
-        let problems =
-            self.shortages.problems().chain(self.pressure.problem()).chain(self.removals.problem());
+        let problems = self
+            .shortages
+            .problems()
+            .chain(self.pressure.problems())
+            .chain(self.removals.problem());
         let activities = self.attempts.live().filter_map(|(id, _)| Some((id, self.activity(id)?)));
-        let slow_datasets = self.transfers.fills.slow();
+        let (slow_datasets, memory) = (self.transfers.fills.slow(), self.pressure.measured());
         Report {
             number,
             activities: activities.collect(),
@@ -250,6 +253,8 @@ impl Runner {
             in_setup: self.in_setup(),
             deleted: self.cleaner.deletions(Loss::Evicted),
             expired: self.cleaner.deletions(Loss::Expired),
+            outside_memory: memory.outside,
+            excess_memory: memory.excess.into_iter().collect(),
             problems: problems.chain(self.gpus.problems()).collect(),
             without_room: waits.into_iter().map(|(attempt, _)| attempt).collect(),
             host: Some(machine::refresh_status(&mut self.host, !attempts.is_empty())),
@@ -430,7 +435,10 @@ impl Runner {
                 if !exit.has_run() {
                     self.transfers.cancel(attempt);
                 }
-                self.attempts.assignment(attempt).inspect(|it| self.shortages.on_exit(it, &exit));
+                let assignment = self.attempts.assignment(attempt);
+                let killed = assignment.and_then(|it| self.pressure.on_exit(it, &exit));
+                killed.iter().for_each(|text| self.append_notice(attempt, text));
+                self.shortages.on_exit(attempt.task.job, &exit, killed.is_some());
                 self.send(attempt, lifecycle::Event::Exited(exit.into())).await;
             }
             Event::Unpausable { attempt } => {
@@ -469,8 +477,8 @@ impl Runner {
     pub async fn on_pressure(&mut self, event: pressure::Event) {
         match event {
             pressure::Event::Changed => self.attempts.needs_report = true,
-            pressure::Event::Stop(attempt, why) => {
-                self.enforce(attempt, Verdict::End(why), EndReason::DiskFull, EVICTION_GRACE).await
+            pressure::Event::Stop(attempt, reason, why) => {
+                self.enforce(attempt, Verdict::End(why), reason, EVICTION_GRACE).await
             }
             pressure::Event::Judged(attempt, outcome) => self.on_diagnosis(attempt, outcome).await,
         }
@@ -536,15 +544,15 @@ impl Runner {
         let blocker = self.start_blocker();
         self.gpus.update(self.attempts.executing_gpus());
         let actions = self.attempts.reconcile(capacity, now(), &mut |it| {
-            let is_cleanup = it.spec.labels.contains_key(JobSpec::CLEANUP_LABEL);
-            let low_disk = self.pressure.problem().filter(|_| !is_cleanup).map(|it| it.cause);
+            let blocker = blocker.clone().or_else(|| self.pressure.low_memory(&it.spec));
+            let low_disk = self.pressure.low_disk(&it.spec);
             let removal = self.removals.admit(it);
             let is_undecided =
                 !starts::is_leased(it, &self.contact, self.supervisor.dir(), &self.boot_id)
                     || !self.peers.admit(it)
                     || self.gpus.is_checking(&it.slice.gpus)
                     || removal == Ok(false);
-            Conditions { blocker: blocker.clone(), is_undecided, low_disk, refusal: removal.err() }
+            Conditions { blocker, is_undecided, low_disk, refusal: removal.err() }
         });
         self.perform(actions).await;
         time_limits::publish(&mut self.attempts, self.supervisor.dir());
@@ -591,7 +599,8 @@ impl Runner {
                     }
                     Action::DiagnoseDisk(exit) => {
                         let exit = self.with_metrics(id, exit);
-                        diagnosis = self.pressure.judge(id, exit);
+                        let spec = self.attempts.assignment(id).map(|it| &*it.spec);
+                        diagnosis = self.pressure.judge(id, spec, exit);
                     }
                     Action::Upload(exit) => {
                         outcome = self.transfers.finish(id, exit, self.attempts.assignment(id))
@@ -626,6 +635,9 @@ impl Runner {
     async fn download(&mut self, attempt: AttemptId) -> Result<(), Ending> {
         let assignment = self.attempts.assignment(attempt).expect("it was just admitted").clone();
         let account = self.builder.account(&assignment, &mut self.health).await?;
+        if self.pressure.has_low_home() {
+            self.pressure.check_home(&assignment.spec, account.clone()).await?;
+        }
         self.transfers.download(assignment, account);
         Ok(())
     }
@@ -637,6 +649,10 @@ impl Runner {
     ) -> Result<(Launch, Option<SecretEnv>), Ending> {
         let assignment = self.attempts.assignment(attempt).expect("it was just admitted");
         let staged = self.transfers.take_download(attempt);
+        if staged.is_none() && self.pressure.has_low_home() {
+            let account = self.builder.account(assignment, &mut self.health).await?;
+            self.pressure.check_home(&assignment.spec, account).await?;
+        }
         let launch =
             self.builder.build(assignment, staged.as_deref(), &self.gpus, &mut self.health).await?;
         let (mut has_results, mut locks, mut job_secrets) = (false, Vec::new(), None);
@@ -706,6 +722,7 @@ impl Runner {
     pub async fn guard_vram(&mut self) {
         let tenants = self.attempts.tenants();
         self.metrics.on_gpu_poll(&tenants, &self.gpus.now());
+        self.pressure.on_gpu_poll(&self.attempts, &self.gpus.now());
         let has_leak = self.gpus.has_leftovers(&tenants);
         self.cleaner.on_gpu_reading(self.supervisor.dir(), &self.builder.groups, has_leak);
         for (attempt, verdict) in self.gpus.guard(&tenants, self.attempts.is_reconciled()) {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use crate::data::attempt_dir::Exit;
-use drigs_core::model::{Assignment, EndReason, Problem, ProblemKind};
+use drigs_core::model::{JobId, Problem, ProblemKind};
 
 /// The latest problem of each kind.
 #[derive(Default)]
@@ -15,15 +15,15 @@ pub struct Shortages(BTreeMap<String, (Instant, Problem)>);
 const LISTED_FOR: Duration = Duration::from_secs(300);
 
 impl Shortages {
-    pub fn on_exit(&mut self, Assignment { attempt, slice, .. }: &Assignment, exit: &Exit) {
-        let job = attempt.task.job;
-        let is_killed = || exit.oom_killed && exit.to_ending().reason == EndReason::OutOfMemoryHost;
-        let problem = if exit.oom_by_others || (slice.memory.0 == 0 && is_killed()) {
+    pub fn on_exit(&mut self, job: JobId, exit: &Exit, has_memory_run_out: bool) {
+        let problem = if has_memory_run_out {
             let cause = format!("the memory ran out, and the kernel killed job {job}");
             Problem::new(
                 ProblemKind::Memory,
                 cause,
-                "give each job a --mem; those without one are killed first",
+                format!(
+                    "`drigs events --job {job}` says who held it; a job with --mem waits until that much is free"
+                ),
             )
         } else if let Some(limit) = exit.process_limit {
             let cause = format!("job {job} failed at its limit of {limit} processes and threads");

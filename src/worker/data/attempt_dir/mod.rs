@@ -65,7 +65,7 @@ pub use self::{
 pub(crate) use self::{
     files::{allow_traversal, create_owned_dir},
     layout::CHECKPOINTS,
-    record::{Scratch, TMP_LINK, outcome_now},
+    record::{OOM_BY_OTHERS, Scratch, TMP_LINK, outcome_now},
     retention::{Archived, KEEP, Loss, age_and_prune, delete_jobs, remove_tmp},
 };
 pub use crate::system::files::create_private;

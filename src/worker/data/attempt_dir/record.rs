@@ -27,7 +27,8 @@ use drigs_core::model::{
 /// Maximum number of ranks whose exit status a distributed job's failure message lists, besides the rank that failed.
 const MAX_RANKS_LISTED: usize = 16;
 const OOM_KILLED: &str = "the kernel's OOM killer killed a process of the job";
-const OOM_BY_OTHERS: &str = "the job was within its memory request, but others used up the machine's memory; this uses no retry";
+pub(crate) const OOM_BY_OTHERS: &str =
+    "the machine's memory ran out before the job reached a limit of its own; this uses no retry";
 /// The link from an attempt's directory to its [`Scratch::tmp`].
 pub(crate) const TMP_LINK: &str = "tmp";
 
@@ -223,7 +224,7 @@ pub struct Exit {
     /// The kernel's OOM killer killed one of the job's processes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub oom_killed: bool,
-    /// That process was killed although the job was within its memory request.
+    /// The job has a memory request, but no limit of its own caused that kill.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub oom_by_others: bool,
     /// The limit on processes and threads, if the job failed after it was refused one.
@@ -467,7 +468,10 @@ impl Exit {
                 cause,
                 StopCause::Stall
                     | StopCause::Intent(
-                        EndReason::VramLimit | EndReason::Timeout | EndReason::DiskFull
+                        EndReason::VramLimit
+                            | EndReason::Timeout
+                            | EndReason::DiskFull
+                            | EndReason::OutOfMemoryHost
                     )
             )
         {

@@ -2,9 +2,12 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File, OpenOptions},
+    fs::{self, File, OpenOptions, Permissions},
     io::{self, ErrorKind, Write},
-    os::fd::{AsFd, BorrowedFd},
+    os::{
+        fd::{AsFd, BorrowedFd},
+        unix::fs::PermissionsExt as _,
+    },
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -33,8 +36,6 @@ pub const PROBE: &str = "probe";
 pub const SWAP_MAX: &str = "memory.swap.max";
 pub const MEMORY_AND_SWAP_LIMIT: &str = "memory.memsw.limit_in_bytes";
 pub const PIDS_MAX: &str = "pids.max";
-/// The largest charge that can fail while a v1 cgroup's usage stays below its limit: a huge page, and the kernel's batch.
-const MAX_CHARGE: u64 = 4 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -91,6 +92,9 @@ impl Group {
         {
             return Err(self.with_path(&error));
         }
+        // Whatever the umask, the job must be able to read its limits: the JVM, Node.js and .NET size their heaps by them.
+        fs::set_permissions(&self.path, Permissions::from_mode(0o755))
+            .map_err(|error| self.with_path(&error))?;
         self.apply_settings()
     }
 
@@ -135,27 +139,13 @@ impl Group {
         self.settings.get(self.kind.memory_file())?.parse().ok()
     }
 
-    /// Whether the cgroup has a memory limit that certainly caused no OOM kill.
-    pub(crate) fn stayed_below_memory_limit(&self) -> bool {
-        self.memory_limit().is_some_and(|limit| match self.kind {
-            Kind::Unified => self.counter("memory.events", "oom ") == Some(0),
-            Kind::Freezer | Kind::Limits => {
-                let peaks = ["memory.memsw.max_usage_in_bytes", "memory.max_usage_in_bytes"];
-                peaks
-                    .iter()
-                    .find_map(|it| self.counter(it, ""))
-                    .is_some_and(|it| it + MAX_CHARGE < limit)
-            }
-        })
-    }
-
     /// Returns the limit on processes and threads, if the cgroup was refused one.
     pub(crate) fn reached_process_limit(&self) -> Option<u64> {
         let limit = self.settings.get(PIDS_MAX)?.parse().ok()?;
         (self.counter("pids.events", "max ")? > 0).then_some(limit)
     }
 
-    fn counter(&self, file: &str, prefix: &str) -> Option<u64> {
+    pub(crate) fn counter(&self, file: &str, prefix: &str) -> Option<u64> {
         fs::read_to_string(self.path.join(file))
             .ok()?
             .lines()

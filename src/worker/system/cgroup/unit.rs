@@ -1,7 +1,7 @@
 //! A transient systemd service whose delegated cgroup holds the jobs.
 //!
 //! A cgroup with limits cannot be below one with processes, and most versions of systemd restart a service in its topmost cgroup.
-//! This service is never restarted, so its jobs have limits under any version.
+//! This service refuses to be restarted, also by needrestart, so its jobs have limits under any version.
 
 use std::{
     fs, io,
@@ -15,12 +15,13 @@ use crate::system::tool;
 const ROOT: &str = "/sys/fs/cgroup";
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// With `KillMode=process`, a shutdown stops the jobs together with their shims.
-const PROPERTIES: [&str; 6] = [
+const PROPERTIES: [&str; 7] = [
     "Description=DRIGS jobs",
     "Type=exec",
     "Delegate=yes",
     "KillMode=process",
     "OOMPolicy=continue",
+    "RefuseManualStop=yes",
     "TasksMax=infinity",
 ];
 
@@ -29,10 +30,12 @@ pub fn is_available() -> bool {
     Path::new("/run/systemd/system").exists() && Path::new(ROOT).join("cgroup.controllers").exists()
 }
 
-/// Starts the service unless it runs, and returns its cgroup. Blocks.
+/// Returns the service's cgroup, and starts the service if it has none. Blocks.
+///
+/// A service whose main process was killed keeps its cgroup, and cannot start again, until its last job has ended.
 pub fn start(name: &str) -> io::Result<PathBuf> {
     let show = |property| run("systemctl", &["show", "--value", "--property", property, name]);
-    if show("MainPID")? == "0" {
+    if show("ControlGroup")?.is_empty() {
         let properties = PROPERTIES.map(|it| ["--property", it]);
         run(
             "systemd-run",
@@ -41,19 +44,21 @@ pub fn start(name: &str) -> io::Result<PathBuf> {
         )?;
     }
     let (group, pid) = (show("ControlGroup")?, show("MainPID")?);
-    if group.is_empty() || pid == "0" {
+    if group.is_empty() {
         return Err(io::Error::other(format!("{name}.service has ended")));
     }
     let dir = PathBuf::from(format!("{ROOT}{group}"));
-    fs::create_dir_all(dir.join("main"))?;
-    fs::write(dir.join("main/cgroup.procs"), pid)?;
+    if pid != "0" {
+        fs::create_dir_all(dir.join("main"))?;
+        fs::write(dir.join("main/cgroup.procs"), pid)?;
+    }
     Ok(dir)
 }
 
 /// Stops the service, if it runs. Blocks.
 pub fn stop(name: &str) {
     if is_available() {
-        let _ = run("systemctl", &["stop", name]);
+        let _ = run("systemctl", &["kill", "--kill-who=main", name]);
     }
 }
 

@@ -135,10 +135,8 @@ impl Docker {
             flag("memory", work.memory.0.to_string());
             // The sum of memory and swap: no swap, as for native jobs.
             flag("memory-swap", work.memory.0.to_string());
-        } else {
-            // As for native jobs, those without a request are killed first.
-            flag("oom-score-adj", String::from("1000"));
         }
+        flag("oom-score-adj", crate::system::memory::first_score(work.memory).to_string());
         if let Some(limit) = self.process_limit.filter(|_| !self.is_rootless) {
             flag("pids-limit", limit.to_string());
         }

@@ -26,6 +26,8 @@ pub enum Writer {
     /// The job obeyed a stop request before it had to be killed.
     Stopped,
     /// The job exited with an error at this time.
+    Exited(SystemTime),
+    /// Likewise, but after one of its processes was killed, or its disk was full.
     Failed(SystemTime),
     /// A signal ended the job at this time.
     Killed(SystemTime),

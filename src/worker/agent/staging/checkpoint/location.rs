@@ -7,6 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
 use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
@@ -214,8 +215,17 @@ fn sweep_in(root: &Path) {
     for entry in fs::read_dir(root).into_iter().flatten().flatten() {
         if entry.file_name().as_encoded_bytes().starts_with(PREFIX.as_bytes()) {
             remove_unless(&entry.path(), &is_needed);
+            // A link cannot be locked, so only a recent time keeps `systemd-tmpfiles` from deleting it.
+            if is_ours(&entry.path()) {
+                let _ = set_times(&entry.path(), Timespec { tv_sec: 0, tv_nsec: UTIME_NOW });
+            }
         }
     }
+}
+
+fn set_times(path: &Path, time: Timespec) -> rustix::io::Result<()> {
+    let times = Timestamps { last_access: time, last_modification: time };
+    utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)
 }
 
 /// Removes a task directory that nobody holds, unless `is_needed` accepts the directory of its attempt.
@@ -309,6 +319,17 @@ mod tests {
         lock.unlock().unwrap();
         sweep_in(path.parent().unwrap());
         assert!(!path.exists());
+    }
+
+    #[test]
+    fn the_link_to_a_directory_in_use_does_not_age() {
+        let root = tempfile::tempdir().unwrap();
+        let (dir, link) = (root.path().join("elsewhere"), root.path().join(NAME));
+        fs::create_dir(&dir).and_then(|()| symlink(&dir, &link)).unwrap();
+        let _held = TaskDir::hold(&link).unwrap();
+        set_times(&link, Timespec { tv_sec: 1, tv_nsec: 0 }).unwrap();
+        sweep_in(root.path());
+        assert!(link.symlink_metadata().unwrap().mtime() > 1);
     }
 
     #[test]

@@ -259,17 +259,30 @@ impl Scan<'_> {
         let is_older = |at: SystemTime| {
             at.duration_since(entry.modified).is_ok_and(|age| age >= POLL_INTERVAL)
         };
+        // An exception in the middle of a write also closes the file.
+        let has_shrunk = || {
+            let inode = |it: &Entry| it.files.values().next().map(|it| it.inode);
+            let rewritten = || earlier().filter(|it| inode(it) == inode(entry));
+            previous.or_else(rewritten).is_some_and(|it| entry.size() < it.size() / 10 * 9)
+        };
         let has_ended = is_whole_checkpoint
             || match *writer {
                 Writer::Running => is_unchanged || (is_named && previous.is_some()),
                 Writer::Succeeded | Writer::Stopped => true,
+                Writer::Exited(_) if !has_shrunk() => true,
                 // The code may be that of a wrapper whose program was killed during a long write.
-                Writer::Failed(_) if is_verified || is_named || entry.size() < LARGE => true,
+                Writer::Exited(_) | Writer::Failed(_)
+                    if is_verified || is_named || entry.size() < LARGE =>
+                {
+                    true
+                }
                 Writer::Killed(_) if is_named => true,
-                Writer::Failed(_) | Writer::Killed(_) if is_unchanged && is_open(&self.earlier) => {
+                Writer::Exited(_) | Writer::Failed(_) | Writer::Killed(_)
+                    if is_unchanged && is_open(&self.earlier) =>
+                {
                     false
                 }
-                Writer::Failed(at) => is_older(at) || has_usual_size(),
+                Writer::Exited(at) | Writer::Failed(at) => is_older(at) || has_usual_size(),
                 Writer::Killed(at) if entry.step().is_some() && is_single => {
                     let is_next = |it: &Entry| {
                         it.step() > entry.step() && series(&it.name) == series(&entry.name)
@@ -480,6 +493,20 @@ pub(super) mod tests {
         drop(open);
         assert_eq!(job.scan(Writer::Killed(SystemTime::now())), "keep");
         assert_eq!(job.scan(Writer::Stopped), "step-1 step-2");
+    }
+
+    #[test]
+    fn a_save_before_an_error_is_stored_unless_it_looks_cut() {
+        for (size, name, is_stored) in
+            [(5, "last.pkl", true), (2, "last.pkl", false), (2, "tmp", true)]
+        {
+            let mut job = Job::new();
+            job.save("last.pkl", &"x".repeat(4 << 20));
+            job.settle();
+            job.save(name, &"y".repeat(size << 20));
+            fs::rename(job.root.path().join(name), job.root.path().join("last.pkl")).unwrap();
+            assert_eq!(job.scan(Writer::Exited(job.now)) == "last.pkl", is_stored, "{size} {name}");
+        }
     }
 
     #[test]

@@ -19,6 +19,7 @@ use super::{
 use crate::agent::staging::{client::Client, plan::Plan, user};
 use crate::data::attempt_dir::{AttemptDir, DataDir};
 use crate::data::control::{ToAgent, notify_agent};
+use crate::data::symptom::{self, Symptom};
 use crate::system::process::Process;
 use drigs_client::api::{ErrorKind, blob::is_incomplete};
 use drigs_client::{
@@ -162,12 +163,16 @@ impl Uploader {
         let was_stopped =
             matches!(outcome.reason, EndReason::Preempted | EndReason::Timeout | EndReason::User);
         let at = SystemTime::UNIX_EPOCH + Duration::from_millis(outcome.at.0);
-        // Shells and Docker report a signal as a code above 128.
+        let finding = outcome.message.as_deref().and_then(symptom::find);
+        let may_be_cut = matches!(outcome.reason, EndReason::OutOfMemoryHost | EndReason::DiskFull)
+            || finding.is_some_and(|it| it.symptom == Symptom::Killed);
         let writer = match outcome.exit_code {
             Some(0) if outcome.reason == EndReason::Success => Writer::Succeeded,
-            Some(code) if code == 0 || (was_stopped && code < 128) => Writer::Stopped,
-            Some(code) if code < 128 => Writer::Failed(at),
-            Some(_) | None => Writer::Killed(at),
+            // Shells and Docker report a signal as 128 plus its number. Python wrappers negate that of SIGTERM or SIGKILL.
+            Some(129..=159 | 241 | 247) | None => Writer::Killed(at),
+            Some(code) if code == 0 || was_stopped => Writer::Stopped,
+            Some(_) if may_be_cut => Writer::Failed(at),
+            Some(_) => Writer::Exited(at),
         };
         if let Some(upload) = &self.upload {
             let is_running = !upload.task.is_finished();

@@ -220,14 +220,10 @@ impl Session<'_> {
 
     fn end_with_job(&mut self, signal: Signal, grace: Duration) {
         if !std::mem::replace(&mut self.is_job_ending, true) {
-            let marks = self
-                .job
-                .launch
-                .checkpoints
-                .as_ref()
-                .filter(|_| self.is_stopped)
-                .map(|_| self.job.dir);
-            self.tasks.iter_mut().for_each(|tasks| tasks.terminate(signal, grace, marks));
+            let marks = self.job.launch.checkpoints.is_some() && self.is_stopped;
+            self.tasks
+                .iter_mut()
+                .for_each(|tasks| tasks.terminate(signal, grace, self.job.dir, marks));
         }
     }
 
@@ -304,7 +300,7 @@ impl Session<'_> {
             }
             (Instruction::Terminate, Some(tasks)) => {
                 let signal = Signal::from_named_raw(launch.stop_signal).unwrap_or(Signal::TERM);
-                tasks.terminate(signal, launch.grace.to_duration(), None);
+                tasks.terminate(signal, launch.grace.to_duration(), self.job.dir, false);
             }
             (Instruction::Start(_) | Instruction::Unknown, _) | (_, None) => {}
         }

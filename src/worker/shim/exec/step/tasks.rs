@@ -126,15 +126,14 @@ impl Tasks {
     }
 
     /// Sends `signal` to the tasks, and kills the step's processes that remain after `grace`.
-    pub fn terminate(&mut self, signal: Signal, grace: Duration, marks: Option<&AttemptDir>) {
+    pub fn terminate(&mut self, signal: Signal, grace: Duration, dir: &AttemptDir, marks: bool) {
         if !std::mem::replace(&mut self.is_stopping, true) && !self.is_duplicate(signal) {
             let reaper = std::process::id().cast_signed();
-            self.held_pipes = stop_signal::send(
-                &Delivery { signal, reaper, waits_for_wrappers: true, marks },
-                || self.processes(),
-            );
+            self.held_pipes =
+                stop_signal::send(&Delivery { signal, reaper, dir, marks }, || self.processes());
+        } else {
+            self.signal(Signal::CONT);
         }
-        self.signal(Signal::CONT);
         self.kill_after(grace);
     }
 

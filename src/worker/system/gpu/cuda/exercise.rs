@@ -3,6 +3,7 @@
 use std::{
     env,
     io::{self, Write as _},
+    path::Path,
     process::Command,
     thread::sleep,
     time::{Duration, Instant},
@@ -12,8 +13,11 @@ use anyhow::bail;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::library::Cuda;
-use crate::system::{env::NONCE, sys, tool};
+use super::library::{Cuda, Error};
+use crate::system::{
+    env::{DEFAULT_MPS_SOCKET, MPS, NONCE},
+    sys, tool,
+};
 use drigs_core::model::Bytes;
 
 /// What a job has found in the mode [`OBSERVE`].
@@ -34,6 +38,9 @@ pub const ARGUMENT: &str = "__cuda-exercise";
 pub const OBSERVE: &str = "observe";
 /// Holds [`LARGE`] until it is killed, or for [`MAX_TIME`].
 pub const HOLD: &str = "hold";
+/// The output of [`HOLD`] if MPS has enforced the job's share.
+pub const REFUSED: &str = "was refused that memory by MPS";
+const OUT_OF_MEMORY: u32 = 2;
 const COUNT: &str = "count";
 pub const SMALL: Bytes = Bytes::from_mib(128);
 pub const LARGE: Bytes = Bytes::from_mib(768);
@@ -55,7 +62,11 @@ fn run(mode: &str) -> anyhow::Result<String> {
     match mode {
         COUNT => Ok(cuda.count()?.to_string()),
         HOLD => {
-            cuda.allocate(LARGE.0 as usize)?;
+            let has_mps = env::var_os(MPS).is_some() || Path::new(DEFAULT_MPS_SOCKET).exists();
+            match cuda.allocate(LARGE.0 as usize) {
+                Err(Error::Code { code: OUT_OF_MEMORY, .. }) if has_mps => bail!(REFUSED),
+                allocated => allocated?,
+            };
             sleep(MAX_TIME);
             Ok(format!("nothing stopped the process within {MAX_TIME:?}"))
         }

@@ -10,7 +10,10 @@ use std::{
 
 use nvml_wrapper::{Nvml, error::NvmlError};
 use serde::{Deserialize, Serialize};
-use tokio::{process::Command, time::timeout};
+use tokio::{
+    process::Command,
+    time::{sleep, timeout},
+};
 
 use super::library::{Cuda, Error};
 use crate::system::account::{Account, switch_user};
@@ -53,14 +56,29 @@ pub enum Verdict {
 const ARGUMENT: &str = "__cuda-probe";
 /// Initializing eight GPUs at once can take more than ten seconds.
 const TIMEOUT: Duration = Duration::from_secs(30);
+const REPEAT_AFTER: Duration = Duration::from_millis(250);
 const NVML_INIT: &str = "nvmlInit";
 const NVML_VERSION_MISMATCH: u32 = 18;
 const RESET: &str = "run `drigs worker maintain` and `nvidia-smi -r`, or reboot";
+const RELOAD_UVM: &str = "end the programs that use CUDA, and run `sudo rmmod nvidia_uvm; sudo modprobe nvidia_uvm`, or reboot";
 const START_FABRIC: &str =
     "run `sudo systemctl start nvidia-fabricmanager`, whose version must equal the driver's";
 
 impl Probe {
+    /// An error of `cuInit` must occur in three processes. The second keeps the worker's rights: as root, CUDA loads a missing kernel
+    /// module and creates its device nodes.
     pub async fn run(&self, depth: &Depth) -> Answer {
+        let first = self.run_once(depth).await;
+        if !is_init_error(&first) || concerns_all_gpus(&first) {
+            return first;
+        }
+        sleep(REPEAT_AFTER).await;
+        let privileged = Probe { account: None, ..self.clone() }.run_once(depth).await;
+        sleep(REPEAT_AFTER).await;
+        confirmed(self.run_once(depth).await, &privileged)
+    }
+
+    async fn run_once(&self, depth: &Depth) -> Answer {
         let other = |text: String| Error::Other(text);
         let request = serde_json::to_string(&(self, depth)).map_err(|it| other(it.to_string()))?;
         let mut command = Command::new("/proc/self/exe");
@@ -132,7 +150,22 @@ pub fn concerns_all_gpus(answer: &Answer) -> bool {
     matches!(answer, Err(Error::Code { code: 34 | 802 | 803, .. }))
 }
 
-/// Only what `cuda.h` and `nvml.h` describe as a state of the machine makes a GPU unusable.
+/// Whether `cuInit` has failed, other than for lack of memory (2), another process's context (46) or a timeout (702, 909).
+fn is_init_error(answer: &Answer) -> bool {
+    matches!(answer, Err(Error::Code { function, code }) if function == "cuInit" && ![2, 46, 702, 909].contains(code))
+}
+
+/// Makes an undocumented error of `cuInit` prove nothing, unless the privileged process also had one.
+fn confirmed(last: Answer, privileged: &Answer) -> Answer {
+    let verdict = judge(&last, Modes::default());
+    if is_init_error(privileged) || !matches!(verdict, Verdict::Unusable { remedy: RELOAD_UVM, .. })
+    {
+        return last;
+    }
+    last.map_err(|it| Error::Other(format!("{it}, but not in a process with the worker's rights")))
+}
+
+/// A GPU is unusable after an error of `cuInit`, or one that `cuda.h` or `nvml.h` describes as a state of the machine.
 pub fn judge(answer: &Answer, modes: Modes) -> Verdict {
     if modes.compute == Some(ComputeMode::Prohibited) {
         return Verdict::Unusable {
@@ -164,6 +197,9 @@ pub fn judge(answer: &Answer, modes: Modes) -> Verdict {
             "reboot the machine, and remove any cuda-compat package if that does not help",
         ),
         _ if modes.lacks_fabric => ("the GPU has not joined its NVLink fabric", START_FABRIC),
+        _ if is_init_error(answer) => {
+            ("the driver fails in every new process, as after a suspend", RELOAD_UVM)
+        }
         _ => return Verdict::Unknown(error.to_string()),
     };
     Verdict::Unusable { cause: format!("CUDA cannot start: {cause} ({error})"), remedy }
@@ -176,16 +212,34 @@ mod tests {
     fn definite(compute: Option<ComputeMode>) -> Vec<u32> {
         let verdict = |code| {
             judge(
-                &Err(Error::Code { function: "cuInit".into(), code }),
+                &Err(Error::Code { function: "cuDevicePrimaryCtxRetain".into(), code }),
                 Modes { compute, lacks_fabric: false },
             )
         };
         (1..2000).filter(|it| matches!(verdict(*it), Verdict::Unusable { .. })).collect()
     }
 
+    /// Error 999 follows a suspend (pop-os/default-settings#64, JuliaGPU/CUDA.jl#605) or a missing module (pytorch/pytorch#49081).
+    #[test]
+    fn an_error_of_cu_init_counts_if_root_has_it_too() {
+        let error = |code| Err(Error::Code { function: "cuInit".into(), code });
+        let is_unusable = |code, root: &Answer| {
+            matches!(
+                judge(&confirmed(error(code), root), Modes::default()),
+                Verdict::Unusable { .. }
+            )
+        };
+        let spared = (1..2000).filter(|it| !is_unusable(*it, &error(*it)));
+        assert_eq!(Vec::from_iter(spared), [2, 46, 702, 909]);
+        for root in [Ok(()), error(2), Err(Error::Other("no answer".into()))] {
+            let documented = (1..2000).filter(|it| is_unusable(*it, &root));
+            assert_eq!(Vec::from_iter(documented), [34, 100, 102, 214, 220, 802, 803, 804]);
+        }
+    }
+
     /// Error 46 is normal under MPS (choderalab/openmmtools#768), and otherwise a fault (kubernetes-sigs/dra-driver-nvidia-gpu#982).
     #[test]
-    fn only_documented_errors_make_a_gpu_unusable() {
+    fn only_documented_errors_of_a_context_make_a_gpu_unusable() {
         assert_eq!(
             definite(Some(ComputeMode::Shared)),
             [34, 46, 100, 102, 214, 220, 802, 803, 804]

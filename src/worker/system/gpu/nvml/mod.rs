@@ -2,6 +2,7 @@
 //! code waits for the driver.
 
 mod files;
+mod foreign;
 mod health;
 mod helper;
 mod hung_cards;
@@ -32,6 +33,7 @@ use tokio::{
 use tracing::{info, warn};
 
 use self::{
+    foreign::ForeignPrograms,
     health::{HealthTracker, Poll},
     helper::{Driver, DriverError, REPLY_TIMEOUT, Request},
     hung_cards::HungCards,
@@ -56,6 +58,7 @@ pub struct Watcher {
     driver: Driver,
     tracker: HealthTracker,
     owners: Owners,
+    foreign: ForeignPrograms,
     health_file: HealthFile,
     hung: HungCards,
     leaks: Leaks,
@@ -93,6 +96,7 @@ impl Watcher {
         let (sender, receiver) = watch::channel(GpuSnapshot::default());
         let watcher = Watcher {
             owners: Owners::new(library.is_some()),
+            foreign: ForeignPrograms::default(),
             hung: HungCards::new(library.clone()),
             driver: Driver::new(library),
             tracker,
@@ -194,7 +198,9 @@ impl Watcher {
             for part in &card.parts {
                 let reading = self.read(part);
                 whole_cards += usize::from(part.uuid == card.uuid);
-                usage.push(usage_of(&card, part, &reading));
+                let holders = part.holders.as_deref().unwrap_or_default();
+                let foreign_programs = self.foreign.list(holders, &reading);
+                usage.push(GpuUsage { foreign_programs, ..usage_of(&card, part, &reading) });
                 self.polled.modes.insert(reading.gpu.clone(), card.modes);
                 readings.push(reading);
             }
@@ -357,6 +363,7 @@ fn usage_of(card: &Card, part: &Part, reading: &Reading) -> GpuUsage {
         temperature: card.temperature,
         power: card.power.map(|milliwatts| milliwatts.div_ceil(1000)),
         guard: None,
+        foreign_programs: Vec::new(),
     }
 }
 

@@ -1,0 +1,89 @@
+"""A program that handles the stop signal gets it once, keeps its child processes, and has the whole grace period."""
+
+import shutil
+from pathlib import Path
+
+from cluster import ClusterTest
+
+RUN = "python3 stopped_program.py"
+HELPERS = ["fork", "spawn", "forkserver", "plain", "service", "rank"]
+LAUNCHERS = [
+    *(f"{RUN} launch {style} {{}}" for style in ("group", "tree", "pidfd", "late", "silent")),
+    f"{RUN} spawn {{}}",
+    "timeout -k 1 600 {}",
+    f"timeout -k 1 600 {RUN} launch group {RUN} spawn {{}}",
+]
+SCRIPTS = [
+    "trap : EXIT; {}; :",
+    "trap : TERM; {} | tee log",
+    "trap wait TERM; {} & wait",
+    "trap 'kill $!' TERM; {} & wait; wait",
+    "trap 'kill $!; exit' TERM; {} & wait",
+    """trap 'sh -c "kill $!"' TERM; {} & wait; wait""",
+    "trap 'trap - TERM; kill 0' TERM; {} > >(tee log) & wait",
+]
+THREADED = """python3 -c 'import signal, sys, threading, time
+signal.signal(signal.SIGTERM, lambda *_: sys.exit("saved 1"))
+for _ in range(30): threading.Thread(target=time.sleep, args=[600], daemon=True).start()
+threading.Timer(0.2, print, ["ready"]).start()
+time.sleep(600)'"""
+
+
+class StopSignal(ClusterTest):
+    options = {"controllers": 1, "run_as": "daemon"}
+
+    def cancel(self, scripts, *flags):
+        shutil.copy(Path(__file__).with_name("stopped_program.py"), self.cluster.cwd)
+        flags = ["-c", "0.01", "--grace", "1h", "--files", "stopped_program.py", *flags]
+        jobs = {script: self.cluster.submit(*flags, "--", "bash", "-c", script) for script in scripts}
+        for job in jobs.values():
+            self.cluster.wait_for_output(job, "ready")
+            self.cluster.drigs("cancel", job)
+        for job in jobs.values():
+            self.cluster.wait_for_state(job, "CANCELLED")
+        return jobs
+
+    def check(self, scripts, expected="saved 1\n"):
+        for script, job in self.cancel(scripts).items():
+            self.assertIn(expected, self.cluster.drigs("logs", job).stdout.replace("..", ""), script)
+
+    def test_a_trainer_keeps_its_helpers(self):
+        """https://github.com/KempnerInstitute/KempnerForge/issues/177, https://github.com/allenai/olmoearth_pretrain/pull/604."""
+        self.check(f"{wrapper} {RUN} train {it}" for it in HELPERS for wrapper in ("", f"{RUN} launch tree"))
+
+    def test_a_launcher_neither_ends_the_loaders_nor_cuts_the_save_short(self):
+        """https://github.com/pytorch/pytorch/issues/119856, https://github.com/pytorch/pytorch/issues/68258."""
+        self.check(it.format(f"{RUN} train fork") for it in LAUNCHERS)
+
+    def test_the_signal_arrives_once_whatever_a_trap_does(self):
+        """A second signal can kill a program that has reset its handler: https://github.com/ai2cm/ace/pull/1425."""
+        self.check(it.format(f"{RUN} train fork") for it in SCRIPTS)
+
+    def test_the_signal_interrupts_the_main_thread(self):
+        self.check(it.format(THREADED) for it in ["{}", *SCRIPTS])
+
+    def test_a_trap_can_save(self):
+        polls = "(echo ready; until [ -e stop ]; do sleep 0.1; done; sleep 4; echo saved 1)"
+        self.check(["trap 'echo saved 1' TERM; sh -c 'echo ready; exec sleep 600'", f"trap 'touch stop; wait' TERM; {polls} & wait"])
+
+    def test_a_program_that_gets_no_signal_is_named(self):
+        self.check([f"trap 'sleep 17; exit' TERM; {RUN} train fork & wait"], "pass the signal on to it")
+
+    def test_a_held_launcher_is_killed_after_the_grace_period(self):
+        script = "trap : TERM; echo ready; while :; do sleep 1; done"
+        job = self.cluster.submit("--grace", "3s", "--", "timeout", "-k", 1, 600, "sh", "-c", script)
+        self.cluster.wait_for_output(job, "ready")
+        self.cluster.drigs("cancel", job)
+        self.cluster.wait_for_state(job, "CANCELLED")
+
+    def test_a_file_that_a_forwarded_signal_cuts_is_not_stored(self):
+        writer = "exec 3>$DRIGS_CHECKPOINT_DIR/model.bin; echo ready; while :; do echo >&3; sleep 0.1; done"
+        [job] = self.cancel([f"trap 'sleep 0.5; kill $!; exit 143' TERM; sh -c '{writer}' & wait"], "--checkpoint-sync").values()
+        self.assertIn("seems unfinished", self.cluster.drigs("logs", job).stdout)
+
+    def test_a_closed_save_is_stored_whatever_the_exit_code(self):
+        for code in 1, 128, 255:
+            script = f"yes | head -c 2M >$DRIGS_CHECKPOINT_DIR/last.pkl; exit {code}"
+            job = self.cluster.submit("--checkpoint-sync", "--", "sh", "-c", script)
+            self.cluster.wait_for_state(job, "FAILED")
+            self.assertEqual(len(self.cluster.drigs("cp", "--checkpoint", f"{job}:last.pkl", "-").stdout), 2 << 20)
