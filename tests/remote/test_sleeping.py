@@ -131,19 +131,26 @@ class Sleeping(SleepTest):
             self.assertEqual((response.status, response.headers["Retry-After"]), (503, "1"))
             self.assertRegex(json.load(response)["detail"], reason)
 
+    def test_the_bodies_of_waiting_requests_are_bounded(self):
+        self.submit("--hold", "--model", "large", "--sleep-after", "1h", *APP)
+        self.wait_until_known("large")
+        url, large = f"{self.gateways[0]}/v1/embeddings", json.dumps({"model": "large", "input": "a" * (63 * MIB)}).encode()
+        held = [self.send(url, method="POST", body=large) for _ in range(4)]
+        last = self.send(url, method="POST", headers={"Content-Length": 60 * MIB})
+        # The end of an earlier body can still be in the kernel's buffers, so that request can be the one over the limit.
+        connections = {it.sock: it for it in (*held, last)}
+        # The gateway can answer and close the connection between the two calls.
+        with contextlib.suppress(ConnectionError):
+            while not select.select(connections, [last.sock], [], TIMEOUT)[0]:
+                last.sock.send(bytes(4096))
+        refused = select.select(connections, [], [], TIMEOUT)[0][0]
+        self.assertIn(b"256 MiB", connections[refused].getresponse().read())
+        self.refused(413, "64 MiB", url, method="POST", headers={"Content-Length": 65 * MIB})
+
     def test_a_flood_is_bounded_and_ends_with_the_job(self):
         job = self.submit("--hold", "--model", "flooded", "--sleep-after", "1h", *APP)
         self.wait_until_known("flooded")
-        url, large = f"{self.gateways[0]}/v1/embeddings", json.dumps({"model": "flooded", "input": "a" * (63 * MIB)}).encode()
-        held = [self.send(url, method="POST", body=large) for _ in range(4)]
-        with self.subTest("bytes"):
-            connection = self.send(url, method="POST", headers={"Content-Length": 60 * MIB})
-            # The gateway can answer and close the connection between the two calls.
-            with contextlib.suppress(ConnectionError):
-                while not select.select([connection.sock], [connection.sock], [], TIMEOUT)[0]:
-                    connection.sock.send(bytes(4096))
-            self.assertIn(b"256 MiB", connection.getresponse().read())
-            self.refused(413, "64 MiB", url, method="POST", headers={"Content-Length": 65 * MIB})
+        held = [self.send(f"{self.gateways[0]}/v1/embeddings", method="POST", body=b'{"model": "flooded"}') for _ in range(4)]
         held += [self.send(f"{self.gateways[0]}/ann/flooded/") for _ in range(256 - 4 + 10)]
         wait_for("10 refusals", lambda: len(select.select([it.sock for it in held], [], [], 0)[0]) >= 10)
         self.cluster.drigs("cancel", job)

@@ -272,16 +272,16 @@ pub(super) mod tests {
 
     #[test]
     fn a_listener_on_any_address_takes_the_port() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = listener.local_addr().unwrap().port();
+        // A closed listener would not do as the free port: a child process of another test can hold a copy of it.
+        let bound = probe((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let port = bound.local_addr().unwrap().port();
         let master = Master { address: String::new(), port };
         let mut gang = Gang { master, first_rank: 0, ..gang(Start::Ranks) };
+        assert!(!gang.is_port_taken());
+        let _listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap();
         assert!(gang.is_port_taken());
         gang.first_rank = 2;
         assert!(!gang.is_port_taken(), "rank 0 runs on another worker");
-        gang.first_rank = 0;
-        drop(listener);
-        assert!(!gang.is_port_taken());
     }
 
     #[test]
