@@ -53,8 +53,8 @@ class Disks(MachinesTest):
         job = self.ann.submit(*WITH_RESULTS, "--", "sh", "-ec", script)
         self.ann.wait_for_output(job, "saved")
         self.a.shell("fallocate -l $(($(df -m --output=avail /var/lib | tail -1) - 75))M /var/lib/videos; sleep 1; touch /tmp/go")
-        self.ann.wait_for_state(job, "QUEUED")
-        self.assertIn("this uses no retry", self.ann.drigs("logs", job).stdout)
+        self.ann.wait_for_state(job, "RECOVERING")
+        self.assertRegex(self.ann.drigs("logs", job).stdout, r"M is in other directories; this uses no retry")
         # An eviction that began after the job was archived has ended once it has deleted this.
         chunk = "/var/lib/drigs/worker/cache/owner/chunk"
         for _ in range(2):
@@ -72,7 +72,8 @@ class Disks(MachinesTest):
 
     def test_a_full_disk_of_homes_holds_back_only_the_jobs_that_use_it(self):
         a, pat = self.a, self.a.add_user("pat")
-        a.shell("cp -a /home /tmp/home; mount -t tmpfs -o size=100M,mode=755 homes /home; cp -a /tmp/home /; pkill -of '^[^ ]*drigs worker'")
+        a.shell("cp -a /home /tmp/home; mount -t tmpfs -o size=100M,mode=755 homes /home; cp -a /tmp/home /")
+        a.shell("sed -i s,/var/lib/home/pat,/home/pat, /etc/passwd; pkill -of '^[^ ]*drigs worker'")
         a.shell("fallocate -l 92M /home/pat/thesis")
         self.assertIn("will start", a.wait_for_problem("space", "a")["cause"])
         a.shell("fallocate -l 99M /home/pat/thesis")

@@ -102,8 +102,8 @@ impl Surveyor {
         self.owners.update(&writers, &files, lost)
     }
 
-    /// Describes the largest holdings of at least `least`.
-    pub fn holders(&self, least: u64) -> String {
+    /// Describes the largest holdings of at least `least`, and the rest of `used` if that is larger than each of them.
+    pub fn holders(&self, used: u64, least: u64) -> String {
         let mut all = Vec::from_iter(self.holdings.iter().filter(|(_, it)| **it >= least));
         all.order_by_key(|(_, amount)| std::cmp::Reverse(**amount));
         let describe = |((uid, dir), amount): (&(u32, PathBuf), &u64)| {
@@ -114,7 +114,12 @@ impl Surveyor {
                 dir.display()
             )
         };
-        all.into_iter().take(MAX_HOLDERS).map(describe).collect()
+        let rest = used.saturating_sub(self.holdings.values().sum());
+        let rest = all
+            .first()
+            .is_some_and(|(_, largest)| rest > **largest)
+            .then(|| format!("; {} is in other directories", self.resource.show(rest)));
+        all.into_iter().take(MAX_HOLDERS).map(describe).chain(rest).collect()
     }
 
     fn open_files(&mut self, jobs: &[Job]) -> BTreeMap<FileId, File> {

@@ -80,7 +80,7 @@ impl Watch {
         let outside = self.resource.of(self.space.used).saturating_sub(held.values().sum());
         let (negligible, small) = (minimum / 16, self.resource.of(self.space.warning()));
         self.ledger.record(Sample { at: BootTime::now(), free, outside, held, negligible, small });
-        self.holders = self.surveyor.holders(negligible);
+        self.holders = self.surveyor.holders(self.resource.of(self.space.used), negligible);
         self.surveyed = (Instant::now(), began.elapsed().saturating_sub(CHEAP_SURVEY));
         if lost > negligible && self.ledger.cause().is_some() {
             self.unsettled_at = Instant::now();

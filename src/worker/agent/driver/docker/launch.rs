@@ -448,6 +448,7 @@ mod tests {
             --cpu-shares=2560
             --memory=1073741824
             --memory-swap=1073741824
+            --oom-score-adj=900
             --pull=always
             --shm-size=1073741824
             --ulimit=memlock=-1
