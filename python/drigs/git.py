@@ -6,7 +6,7 @@ import json
 import os
 import re
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from drigs import ignore
@@ -14,7 +14,7 @@ from drigs import ignore
 #: Variables that Git sets for hooks. They would make it use one repository for every directory.
 REPOSITORY_VARIABLES = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_COMMON_DIR")
 #: The cluster's limits on a commit's history, and on the bytes of a name.
-MAX_COMMITS, MAX_TAGS, MAX_NAME = 2_000_000, 32, 255
+MAX_COMMITS, MAX_TAGS, MAX_SUBMODULES, MAX_NAME = 2_000_000, 32, 16, 255
 
 #: The names in each directory that Git tracks or would add; or the `.gitignore` files; or None, if nothing is ignored.
 Rules = dict[Path, set[str]] | ignore.Patterns | None
@@ -79,19 +79,34 @@ def state(uploaded: Iterable[str]) -> dict[str, str | bool]:
     paths = (Path(it).resolve() for it in uploaded)
     if _repository(here) is None or not any(it.is_relative_to(here) or here.is_relative_to(it) for it in paths):
         return {}
+    return {f"git_{key}": value for key, value in _state(here).items()}
+
+
+def history(files: Mapping[Path, Path]) -> dict[str, str]:
+    """Returns the job file's key for the tags of the commit of `state`, and for the submodules that have a package among `files`."""
+    roots: dict[str, Path] = {}
+    for name, path in files.items():
+        if name.name in ("pyproject.toml", "setup.py"):
+            root = _repository(path)
+            roots.update((it.as_posix(), real) for it, real in zip(name.parents, path.parents, strict=False) if it.parts and real == root)
+    names = sorted(it for it in roots if it.isprintable() and len(it.encode()) <= MAX_NAME)[:MAX_SUBMODULES]
+    submodules = {it: {**commit, "history": _history(roots[it])} for it in names if (commit := _state(roots[it]))}
+    found = _history(Path.cwd())
+    return {"git_history": json.dumps({**found, "submodules": submodules})} if found else {}
+
+
+def _state(directory: Path) -> dict[str, str | bool]:
     try:
-        output = _git(here, "--no-optional-locks", "status", "--porcelain=v2", "--branch", "-unormal").stdout
+        output = _git(directory, "--no-optional-locks", "status", "--porcelain=v2", "--branch", "-unormal").stdout
     except OSError:
         return {}
     commit = re.search(rb"(?m)^# branch\.oid (\w+)$", output)
-    return {"git_commit": commit[1].decode(), "git_dirty": bool(re.search(rb"(?m)^[^#]", output))} if commit else {}
+    return {"commit": commit[1].decode(), "dirty": bool(re.search(rb"(?m)^[^#]", output))} if commit else {}
 
 
-def history() -> dict[str, str]:
-    """Returns the job file's key for the tags of the commit of `state`."""
-
+def _history(directory: Path) -> dict[str, object] | None:
     def ask(*arguments: str) -> str:
-        return _git(Path.cwd(), *arguments).stdout.decode(errors="replace").strip()
+        return _git(directory, *arguments).stdout.decode(errors="replace").strip()
 
     tags: dict[str, dict[str, object]] = {}
     for options in (), ("--tags",):
@@ -104,8 +119,8 @@ def history() -> dict[str, str]:
     time, _, commit = ask("log", "-1", "--no-show-signature", "--format=%ct:%h").partition(":")
     commits, branch = ask("rev-list", "--count", "HEAD", "--"), ask("symbolic-ref", "--short", "HEAD")
     if not time or not commits:
-        return {}
-    found = {
+        return None
+    return {
         "commits": min(int(commits), MAX_COMMITS),
         "time": int(time),
         "abbrev": len(commit),
@@ -113,7 +128,6 @@ def history() -> dict[str, str]:
         "modified": bool(ask("--no-optional-locks", "status", "--porcelain", "-uno")),
         "tags": list(tags.values()),
     }
-    return {"git_history": json.dumps(found)}
 
 
 def _git(directory: Path, *arguments: str) -> subprocess.CompletedProcess[bytes]:

@@ -55,8 +55,8 @@ def is_project(job: Mapping[str, Any]) -> bool:
 def origin_of(paths: list[str], selection: Selection, job: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the job file's keys for the Git commit of an upload and for what it left out, as `drigs submit` sets them."""
     origin: dict[str, Any] = git.state(paths)
-    if origin and is_project(job) and any(it.name in ("pyproject.toml", "setup.py") for it in selection.files):
-        origin.update(git.history())
+    if origin and is_project(job):
+        origin.update(git.history(selection.files))
     named = {name for _, name in selection.roots}
     parts = {name: [path, *path.parents][: len(name.parts)] for name, (path, _) in selection.left_out.items() if name not in named}
     data = (name for name in parts if all(map(_may_be_data, parts[name])))

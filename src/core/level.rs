@@ -40,6 +40,7 @@
 /// - 23: every write has an idempotency key, and cluster time can be set back. A lab records its users' writes and revoked logins.
 /// - 24: jobs avoid a worker only if the work that fails quickly on it runs elsewhere, and separate jobs do so as arrays do.
 ///   A task that finds too little memory or disk while it runs is run again a limited number of times.
+///   A job records the commits of its Git submodules.
 pub const FEATURE_LEVEL: u32 = 24;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
@@ -152,3 +153,5 @@ pub const REBUILDS_LEVEL: u32 = 23;
 pub const EXPIRY_EVENTS: u32 = 23;
 /// First feature level with the rules for finding the cause of a failure that [`FEATURE_LEVEL`] lists.
 pub const BLAME_LEVEL: u32 = 24;
+/// First feature level at which a job records the commits of its Git submodules.
+pub const SUBMODULES_LEVEL: u32 = 24;

@@ -5,10 +5,10 @@ use std::{collections::BTreeSet, fmt, path::Path};
 
 use toml::Value;
 
-use super::project_files::{PYPROJECT, beside, lookup, parse, read, read_toml};
+use super::project_files::{PYPROJECT, beside, lookup, parse};
 pub use super::{
     manifest::{Lock, Manifest, require_extras},
-    project_files::Source,
+    project_files::{Source, read, read_toml},
 };
 use crate::spec::{Draft, InputError, Span};
 use drigs_core::model::{CudaVersion, DependencyFormat, LockTool, submit_context::SCRIPT};
@@ -324,12 +324,6 @@ pub fn implied_cuda(
         (_, None) => Vec::new(),
     };
     Ok(majors.into_iter().min().map(|major| CudaVersion { major, minor: 0 }))
-}
-
-/// Whether a requirements file has pip's option `--extra-index-url`.
-pub fn has_extra_index(dir: &Path, file: &str) -> bool {
-    let text = read(dir, file).ok().flatten().unwrap_or_default();
-    text.lines().any(|line| line.trim_start().starts_with("--extra-index-url"))
 }
 
 /// Whether the project's own settings for uv have `exclude-newer`.

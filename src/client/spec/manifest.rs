@@ -101,12 +101,22 @@ impl Manifest {
             .any(|it| it.starts_with(".."))
     }
 
+    /// Returns a value of `pyproject.toml`.
+    pub fn get(&self, path: &[&str]) -> Option<&Value> {
+        lookup(&self.pyproject, path)
+    }
+
+    /// Returns the strings of a list in `pyproject.toml`, or the keys of a table.
+    pub fn list(&self, path: &[&str]) -> Vec<String> {
+        strings(self.get(path))
+    }
+
     fn is_dynamic(&self, key: &str) -> bool {
-        strings(lookup(&self.pyproject, &["project", "dynamic"])).iter().any(|it| it == key)
+        self.list(&["project", "dynamic"]).iter().any(|it| it == key)
     }
 
     fn has(&self, path: &[&str]) -> bool {
-        lookup(&self.pyproject, path).is_some()
+        self.get(path).is_some()
     }
 }
 

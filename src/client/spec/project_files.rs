@@ -55,6 +55,8 @@ pub fn lookup<'a>(table: &'a Table, path: &[&str]) -> Option<&'a Value> {
     rest.iter().try_fold(table.get(*first)?, |value, key| value.get(key))
 }
 
+/// # Errors
+/// As for [`read`], or the file is not valid TOML.
 pub fn read_toml(dir: &(impl Source + ?Sized), name: &str) -> Result<Option<Table>, String> {
     read(dir, name)?.map(|text| parse(name, &text)).transpose()
 }
@@ -69,6 +71,9 @@ pub fn parse(name: &str, text: &str) -> Result<Table, String> {
 }
 
 /// Reads a file of the project. Returns `None` if there is none.
+///
+/// # Errors
+/// The file cannot be read, or is too large.
 pub fn read(dir: &(impl Source + ?Sized), name: &str) -> Result<Option<String>, String> {
     let bytes = dir.read(name, MAX_SIZE + 1);
     let Some(bytes) = bytes.map_err(|error| format!("cannot read `{name}`: {error}"))? else {

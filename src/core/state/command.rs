@@ -9,8 +9,8 @@ use crate::level::{
     BATCH_LEVEL, CANCEL_BY_STATE, CHECKPOINT_SIGNALS, CLOCK_RESET_LEVEL, CONTAINER_OPTIONS,
     ENVIRONMENTS_LEVEL, EXACT_RESULTS_LEVEL, EXPIRY_EVENTS, GANGS, LAB_LEVEL, OOM_CAUSES,
     OVERLAP_LEVEL, PROJECTS_LEVEL, PROTECTION_LEVEL, REBUILDS_LEVEL, REMOTE_LEVEL,
-    RESTRICTED_QUEUES, RULES, SERVING_LEVEL, SHARED_CLUSTER_LEVEL, STAGES_LEVEL, TOKENS,
-    USABLE_GPUS_LEVEL, WEBHOOK_FORMATS, WORKER_FAULTS_LEVEL, WRITE_KEYS,
+    RESTRICTED_QUEUES, RULES, SERVING_LEVEL, SHARED_CLUSTER_LEVEL, STAGES_LEVEL, SUBMODULES_LEVEL,
+    TOKENS, USABLE_GPUS_LEVEL, WEBHOOK_FORMATS, WORKER_FAULTS_LEVEL, WRITE_KEYS,
 };
 use crate::model::{
     AttemptId, AttemptStage, Backend, BlobChange, Bytes, Capabilities, DatasetChange, Ending,
@@ -439,6 +439,7 @@ pub fn spec_level(spec: &JobSpec) -> u32 {
         (SHARED_CLUSTER_LEVEL, spec.notify.is_some()),
         (BATCH_LEVEL, spec.batch.is_some()),
         (PROJECTS_LEVEL, spec.project.is_some()),
+        (SUBMODULES_LEVEL, spec.project().has_submodules()),
         (
             ENVIRONMENTS_LEVEL,
             spec.project().needs_environments_level() || spec.project().has_origin_details(),

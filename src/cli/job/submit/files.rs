@@ -9,6 +9,7 @@ mod send;
 
 use std::{
     cmp::Reverse,
+    collections::BTreeMap,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -25,8 +26,8 @@ use drigs_client::spec::{
 };
 use drigs_core::level::REMOTE_LEVEL;
 use drigs_core::model::{
-    BlobHash, Bytes, Capabilities, Collect as _, Files, JobSpec, Project, Remote, Sort as _,
-    TreeRef,
+    BlobHash, Bytes, Capabilities, Collect as _, Files, GitHistory, GitState, JobSpec, Project,
+    Remote, Sort as _, TreeRef,
 };
 
 /// A dummy reference to uploaded files, so that a job spec can be validated before its files are uploaded.
@@ -140,10 +141,30 @@ impl Upload {
         let here = here.filter(|here| files.values().any(|file| file.path.starts_with(here)));
         let Some(git) = here.as_deref().and_then(spec::files::git_state) else { return };
         (draft.project.commit, draft.project.dirty) = (Some(git.commit), Some(git.dirty));
-        let has_package = draft.is_project()
-            && files.keys().any(|it| it.ends_with("pyproject.toml") || it.ends_with("setup.py"));
+        let history =
+            here.as_deref().filter(|_| draft.is_project()).and_then(spec::files::git_history);
         draft.project.history =
-            here.as_deref().filter(|_| has_package).and_then(spec::files::git_history);
+            history.map(|it| GitHistory { submodules: self.submodules(), ..it });
+    }
+
+    /// Returns the value of [`GitHistory::submodules`].
+    fn submodules(&self) -> BTreeMap<String, GitState> {
+        let files = self.selection.files.iter();
+        let packages =
+            files.filter(|(it, _)| it.ends_with("pyproject.toml") || it.ends_with("setup.py"));
+        let roots = packages.filter_map(|(name, file)| {
+            let mut parents = name.ancestors().zip(file.path.ancestors());
+            let (name, path) = parents.find(|(_, path)| path.join(".git").exists())?;
+            let is_valid = |it: &&str| {
+                (1..=Project::MAX_NAME).contains(&it.len()) && !it.contains(char::is_control)
+            };
+            Some((name.to_str().filter(is_valid)?, path))
+        });
+        let states = roots.into_map().into_iter().filter_map(|(name, path)| {
+            let history = spec::files::git_history(path);
+            Some((name.to_owned(), GitState { history, ..spec::files::git_state(path)? }))
+        });
+        states.take(GitHistory::MAX_SUBMODULES).into_map()
     }
 
     /// Returns the least deep of the paths that were left out, apart from hidden directories and what Python's tools create.

@@ -11,7 +11,8 @@ use drigs_core::model::{
 message!(Project <=> Project in "project." { environment, setup, datasets, min_cuda, git, left_out });
 message!(Environment <=> Environment { file, python, extras, with, resolve_at: resolve_at_ms });
 message!(GitState <=> GitState { commit, dirty, history });
-message!(GitHistory <=> GitHistory { commits, time, abbrev, branch, modified, tags });
+message!(GitHistory <=> GitHistory { commits, time, abbrev, branch, modified, tags, submodules });
+message!((GitState, String) <=> GitSubmodule { state, path });
 message!(GitTag <=> GitTag { name, distance, annotated });
 message!(CudaCode <=> CudaCode { package, cuda, binaries, ptx });
 message!(CudaVersion <=> CudaVersion { major, minor });

@@ -158,6 +158,7 @@ pub fn git_history(directory: &Path) -> Option<GitHistory> {
         branch: ask("symbolic-ref --short HEAD", &[]).filter(|it| it.len() <= Project::MAX_NAME),
         modified: !ask("--no-optional-locks status --porcelain -uno", &[])?.is_empty(),
         tags,
+        submodules: BTreeMap::new(),
     })
 }
 

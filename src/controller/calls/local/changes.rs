@@ -16,6 +16,7 @@ use drigs_client::api::{
 };
 use drigs_core::level::{
     BATCH_LEVEL, ENVIRONMENTS_LEVEL, PROJECTS_LEVEL, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL,
+    SUBMODULES_LEVEL,
 };
 use drigs_core::model::{
     Gpu, JobId, JobSpec, Millis, Queue, QueueName, Reservation, RuleChange, Setting, TaskId,
@@ -118,6 +119,13 @@ impl Changes {
         }
         if spec.batch.is_some() {
             self.replica.require_level(BATCH_LEVEL).await?;
+        }
+        if spec.project().has_submodules()
+            && self.replica.raft.read(|state| state.counters.feature_level) < SUBMODULES_LEVEL
+            && let Some(history) =
+                spec.project_mut().git.as_mut().and_then(|it| it.history.as_mut())
+        {
+            history.submodules.clear();
         }
         if spec.project().needs_environments_level() {
             self.replica.require_level(ENVIRONMENTS_LEVEL).await?;

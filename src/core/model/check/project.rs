@@ -46,12 +46,7 @@ impl JobSpec {
             }
             check_command("setup", command)?;
         }
-        if let Some(git) = &project.git
-            && !(matches!(git.commit.len(), 40 | 64)
-                && git.commit.chars().all(|c| c.is_ascii_hexdigit()))
-        {
-            return invalid("git_commit", "must be a full commit hash");
-        }
+        project.git.iter().try_for_each(|git| check_commit(&git.commit))?;
         check_texts("files_left_out", &project.left_out, Project::MAX_LEFT_OUT, Project::MAX_NAME)?;
         project.git.iter().flat_map(|it| &it.history).try_for_each(check_history)?;
         let variables = Vec::from_iter(project.datasets.iter().map(DatasetUse::variable));
@@ -136,7 +131,24 @@ fn check_options(environment: &Environment) -> Check {
     }
 }
 
+fn check_commit(commit: &str) -> Check {
+    match matches!(commit.len(), 40 | 64) && commit.chars().all(|c| c.is_ascii_hexdigit()) {
+        true => Ok(()),
+        false => invalid("git_commit", "must be a full commit hash"),
+    }
+}
+
 fn check_history(history: &GitHistory) -> Check {
+    let paths = Vec::from_iter(history.submodules.keys().cloned());
+    check_texts("git_history", &paths, GitHistory::MAX_SUBMODULES, Project::MAX_NAME)?;
+    for (path, git) in &history.submodules {
+        check_relative_path("git_history", path)?;
+        check_commit(&git.commit)?;
+        if git.history.as_ref().is_some_and(|it| !it.submodules.is_empty()) {
+            return invalid("git_history", "list nested submodules beside their parents");
+        }
+        git.history.iter().try_for_each(check_history)?;
+    }
     if history.commits > GitHistory::MAX_COMMITS {
         return invalid("git_history", format!("the limit is {} commits", GitHistory::MAX_COMMITS));
     }

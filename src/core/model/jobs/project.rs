@@ -1,6 +1,6 @@
 //! What a worker prepares before a job's command starts: a Python environment, datasets and a setup command.
 
-use std::path::Path;
+use std::{collections::BTreeMap, path::Path};
 
 use serde::{Deserialize, Serialize};
 
@@ -73,6 +73,9 @@ pub struct GitHistory {
     pub modified: bool,
     /// The nearest tag of each naming pattern, such as `v1.2` and `docs-3`, in the order in which `git describe` prefers them.
     pub tags: Vec<GitTag>,
+    /// The repositories in the upload that have a Python package, by their paths. Nested ones are listed here too.
+    #[serde(skip_serializing_if = "is_default")]
+    pub submodules: BTreeMap<String, GitState>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -127,6 +130,7 @@ pub(crate) static NO_PROJECT: Project = Project {
 impl GitHistory {
     pub const MAX_COMMITS: u32 = 2_000_000;
     pub const MAX_TAGS: usize = 32;
+    pub const MAX_SUBMODULES: usize = 16;
 }
 
 impl Environment {
@@ -156,6 +160,10 @@ impl Project {
     /// Whether there is something for [`JobSpec::remove_origin_details`](crate::model::JobSpec::remove_origin_details) to remove.
     pub fn has_origin_details(&self) -> bool {
         !self.left_out.is_empty() || self.git.as_ref().is_some_and(|it| it.history.is_some())
+    }
+
+    pub fn has_submodules(&self) -> bool {
+        self.git.iter().flat_map(|it| &it.history).any(|it| !it.submodules.is_empty())
     }
 
     /// Whether the worker has something to do before the job's command starts.

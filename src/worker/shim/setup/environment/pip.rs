@@ -78,7 +78,9 @@ pub fn install_package(build: &Build<'_>) -> Result<(), SetupError> {
 
 /// Installs a requirements file, and then the project's own package.
 pub fn install_requirements(build: &mut Build<'_>) -> Result<(), SetupError> {
-    if dependency_file::has_extra_index(Path::new("."), build.file) {
+    if dependency_file::read(Path::new("."), build.file)?
+        .is_some_and(|it| it.contains("--extra-index-url"))
+    {
         // pip takes the best version of all indexes, and uv that of the first.
         build.set_default("UV_INDEX_STRATEGY", "unsafe-best-match");
     }
