@@ -437,6 +437,9 @@ fn project_samples(
             "git": {"commit": "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa", "dirty": true, "history": {"commits": 3, "time": 4, "abbrev": 7,
             "branch": "main", "modified": true, "tags": [{"name": "v1", "distance": 2, "annotated": true}]}}}"#,
     ).unwrap();
+    let mut nested = detailed.clone();
+    let history = nested.project_mut().git.as_mut().unwrap().history.as_mut().unwrap();
+    history.submodules.insert("lib".into(), detailed.project().git.clone().unwrap());
     let (preferred, fallback) = ("2".parse().unwrap(), "2-3".parse().ok());
     let submission =
         Box::new(SubmitJob { spec, user: "ada".into(), key: "key".into(), preferred, fallback });
@@ -460,6 +463,13 @@ fn project_samples(
             "submit_stored_files_environment",
             Command::SubmitJobWithFiles {
                 submission: Box::new(SubmitJob { spec: detailed, ..*submission.clone() }),
+                gc_epoch: 3,
+            },
+        ),
+        (
+            "submit_stored_files_submodules",
+            Command::SubmitJobWithFiles {
+                submission: Box::new(SubmitJob { spec: nested, ..*submission.clone() }),
                 gc_epoch: 3,
             },
         ),
