@@ -142,7 +142,7 @@ pub struct MachineArgs {
     /// Whether `drigs cluster upgrade` may replace the programs here, which lets admins run any code as root [default: on]
     #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     pub upgrades: Option<bool>,
-    /// Do not download uv and pixi, which jobs with --project need
+    /// Do not download uv, pixi and micromamba, which jobs with --project need
     #[arg(long, env = "DRIGS_NO_TOOLS", value_parser = BoolishValueParser::new())]
     pub no_tools: bool,
     /// Take over the controller and worker that controller.env and worker.env in this directory configure

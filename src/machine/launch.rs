@@ -16,7 +16,6 @@ use crate::{
     records::{Controller, Endpoint, Env, Settings},
     service::Service,
 };
-use drigs_core::model::PackageManager;
 use drigs_worker::system::programs;
 
 #[derive(Serialize, Deserialize)]
@@ -91,7 +90,7 @@ pub fn worker_env(layout: &Layout, settings: &Settings, join: &[String]) -> Env 
 
 /// Returns the names of the package managers that DRIGS has installed.
 pub fn tools(layout: &Layout) -> Vec<String> {
-    let names = PackageManager::ALL.into_iter().map(PackageManager::program);
+    let names = programs::NAMES.into_iter();
     names.filter(|name| layout.tools().join(name).is_file()).map(String::from).collect()
 }
 

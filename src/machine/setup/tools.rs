@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, Permissions},
-    io::{Cursor, Read},
+    io::{self, Cursor, Read},
     os::unix::fs::PermissionsExt as _,
     path::Path,
     time::Duration,
@@ -17,7 +17,7 @@ use crate::{
     note,
     process::output,
 };
-use drigs_core::model::PackageManager;
+use drigs_worker::system::programs;
 
 /// The directories that are on the `PATH` of every service.
 const SYSTEM_DIRS: [&str; 2] = ["/usr/local/bin", "/usr/bin"];
@@ -26,7 +26,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 const TIMEOUT: Duration = Duration::from_secs(900);
 const MAX_SIZE: usize = 128 << 20;
 
-/// A wheel or a conda package. Both are zip archives.
+/// A wheel or a conda package.
 #[derive(Clone, Copy)]
 struct Package<'a> {
     url: &'a str,
@@ -35,23 +35,33 @@ struct Package<'a> {
     path: &'a str,
 }
 
-fn package(manager: PackageManager) -> Option<Package<'static>> {
+fn package(name: &str) -> Option<Package<'static>> {
     const UV: &str = "uv-0.12.21.data/scripts/uv";
-    match (manager, std::env::consts::ARCH) {
-        (PackageManager::Uv, "x86_64") => Some(Package {
+    match (name, std::env::consts::ARCH) {
+        ("uv", "x86_64") => Some(Package {
             url: "https://files.pythonhosted.org/packages/c6/2b/8700206efe193fc279fe32c11ab9a502c8364e7882e3f6f36a00a6cc8af7/uv-0.12.21-py3-none-manylinux_2_17_x86_64.manylinux2014_x86_64.whl",
             sha256: "0083454d25479f1cd03547c8c98c235b4af92bd07f0e61c3eae5d1cbb0c1834c",
             path: UV,
         }),
-        (PackageManager::Uv, "aarch64") => Some(Package {
+        ("uv", "aarch64") => Some(Package {
             url: "https://files.pythonhosted.org/packages/c2/5a/09c78f5864c33958cd6d2682f71cd03d44265669a5c3cd426abecc369000/uv-0.12.21-py3-none-manylinux_2_28_aarch64.whl",
             sha256: "fcd28fd87972f677f0e12d577842deb5d445adf36bcd4cd1ebaaec4c67788d7f",
             path: UV,
         }),
-        (PackageManager::Pixi, "x86_64") => Some(Package {
+        ("pixi", "x86_64") => Some(Package {
             url: "https://conda.anaconda.org/conda-forge/linux-64/pixi-0.69.0-ha759004_0.conda",
             sha256: "b6426645b55f1a20c1160635d6e2bf336889a0ccbb5db84481469c6947d9de08",
             path: "bin/pixi",
+        }),
+        ("micromamba", "x86_64") => Some(Package {
+            url: "https://conda.anaconda.org/conda-forge/linux-64/micromamba-2.9.0-0.tar.bz2",
+            sha256: "8761c382127e6363bd9e0a2451aa3ef90d071a79133f736e2f759a3bf13040dd",
+            path: "bin/micromamba",
+        }),
+        ("micromamba", "aarch64") => Some(Package {
+            url: "https://conda.anaconda.org/conda-forge/linux-aarch64/micromamba-2.9.0-0.tar.bz2",
+            sha256: "e705ffeed90ce0659eb546e4b1e1028c9eaf0bc9cc854867b19ac5ce0ba5852f",
+            path: "bin/micromamba",
         }),
         _ => None,
     }
@@ -59,25 +69,24 @@ fn package(manager: PackageManager) -> Option<Package<'static>> {
 
 /// Installs the programs that the machine lacks. A failure is only a warning, because other jobs do not need them.
 pub async fn install_missing(layout: &Layout) {
-    let install = async |manager: PackageManager| {
-        let name = manager.program();
+    let install = async |name: &'static str| {
         let target = layout.tools().join(name);
         if target.is_file() || SYSTEM_DIRS.iter().any(|dir| Path::new(dir).join(name).is_file()) {
             return;
         }
         note(format!("installing {name}, which builds the environments of --project jobs"));
         let installed = async {
-            let package = package(manager).context("DRIGS knows no build for this processor")?;
+            let package = package(name).context("DRIGS knows no build for this processor")?;
             create_dir(&layout.tools(), Readers::Everyone)?;
             install(package, &target).await
         };
         if let Err(error) = installed.await {
             note(format!(
-                "warning: cannot install {name}: {error:#}. Jobs that need it run on other workers. To fix that, run this command again, or put {name} into /usr/local/bin and restart the worker"
+                "warning: cannot install {name}: {error:#}. Jobs that need it may be unable to run here. To fix that, run this command again, or put {name} into /usr/local/bin and restart the worker"
             ));
         }
     };
-    futures::future::join_all(PackageManager::ALL.map(install)).await;
+    futures::future::join_all(programs::NAMES.map(install)).await;
 }
 
 /// Creates `target` only if the package is the expected one and its program runs here.
@@ -116,16 +125,23 @@ async fn download(url: &str) -> anyhow::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Copies the file `path` of a package. A conda package has its files in the archive `pkg-*.tar.zst`.
+/// Copies the file `path` of a package. A conda package is a `.tar.bz2`, or a zip archive with its files in `pkg-*.tar.zst`.
 fn extract(package: &[u8], path: &str, to: &mut fs::File) -> anyhow::Result<()> {
+    if package.starts_with(b"BZh") {
+        return extract_tar(&mut bzip2::read::MultiBzDecoder::new(package), path, to);
+    }
     let mut zip = zip::ZipArchive::new(Cursor::new(package))?;
-    let mut copy = |from: &mut dyn Read| Ok(std::io::copy(from, to).map(drop)?);
     let inner =
         zip.file_names().flatten().find(|it| it.starts_with("pkg-")).map(|it| it.to_string());
-    let Some(inner) = inner else { return copy(&mut zip.by_name(path)?) };
-    let mut archive = tar::Archive::new(zstd::Decoder::new(zip.by_name(&inner)?)?);
+    let Some(inner) = inner else { return Ok(io::copy(&mut zip.by_name(path)?, to).map(drop)?) };
+    extract_tar(&mut zstd::Decoder::new(zip.by_name(&inner)?)?, path, to)
+}
+
+fn extract_tar(archive: &mut dyn Read, path: &str, to: &mut fs::File) -> anyhow::Result<()> {
+    let mut archive = tar::Archive::new(archive);
     let found = archive.entries()?.flatten().find(|it| *it.path_bytes() == *path.as_bytes());
-    copy(&mut found.with_context(|| format!("the package has no {path}"))?)
+    io::copy(&mut found.with_context(|| format!("the package has no {path}"))?, to)?;
+    Ok(())
 }
 
 #[cfg(test)]
@@ -146,11 +162,21 @@ mod tests {
         zip.finish().unwrap().into_inner()
     }
 
-    fn conda(name: &str, contents: &[u8]) -> Vec<u8> {
+    fn tar(name: &str, contents: &[u8]) -> Vec<u8> {
         let (mut tar, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_gnu());
         header.set_size(contents.len() as u64);
         tar.append_data(&mut header, name, contents).unwrap();
-        zip("pkg-a.tar.zst", &zstd::encode_all(&tar.into_inner().unwrap()[..], 0).unwrap())
+        tar.into_inner().unwrap()
+    }
+
+    fn conda(name: &str, contents: &[u8]) -> Vec<u8> {
+        zip("pkg-a.tar.zst", &zstd::encode_all(&tar(name, contents)[..], 0).unwrap())
+    }
+
+    fn tar_bz2(name: &str, contents: &[u8]) -> Vec<u8> {
+        let mut encoder = bzip2::write::BzEncoder::new(Vec::new(), bzip2::Compression::fast());
+        encoder.write_all(&tar(name, contents)).unwrap();
+        encoder.finish().unwrap()
     }
 
     async fn serve(status: u16, body: Vec<u8>) -> String {
@@ -170,6 +196,7 @@ mod tests {
         let (works, fails) = (b"#!/bin/sh\n".as_slice(), b"#!/bin/sh\necho no libssl >&2; false");
         for (status, package, is_changed, error) in [
             (200, zip("bin/a", works), false, None),
+            (200, tar_bz2("bin/a", works), false, None),
             (200, conda("bin/a", works), false, None),
             (200, zip("bin/a", works), true, Some("has the wrong checksum")),
             (200, conda("bin/a", fails), false, Some("it does not run here: no libssl")),

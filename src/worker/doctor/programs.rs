@@ -5,18 +5,27 @@ use std::{fs, os::unix::fs::PermissionsExt as _, path::Path};
 use super::{Check, tool_output};
 use crate::system::programs;
 use drigs_client::api::WorkerView;
-use drigs_core::model::PackageManager;
 
-pub fn checks(worker: Option<&WorkerView>) -> [Check; 2] {
-    PackageManager::ALL.map(|manager| check(manager, worker))
+pub fn checks(worker: Option<&WorkerView>) -> [Check; 3] {
+    programs::NAMES.map(|name| check(name, worker))
 }
 
-fn check(manager: PackageManager, worker: Option<&WorkerView>) -> Check {
-    let name = manager.program();
+fn check(name: &'static str, worker: Option<&WorkerView>) -> Check {
+    let capability = programs::capability(name);
     let install = format!("install {name} in /usr/local/bin, and restart the worker");
-    let announced = worker.map(|it| it.capabilities.contains(manager.capability()));
-    let path = match (programs::find(manager), announced) {
-        (None, Some(true)) => return Check::ok(name, format!("the running worker has {name}")),
+    let announced = worker.map(|it| it.capabilities.contains(capability));
+    let path = match (programs::find(name), announced) {
+        (None, _) if programs::capabilities().contains(capability) => {
+            return Check::skipped(
+                name,
+                format!(
+                    "{name} is not installed; a job that needs it downloads it from conda-forge"
+                ),
+            );
+        }
+        (None, Some(true)) => {
+            return Check::ok(name, format!("the running worker takes jobs that need {name}"));
+        }
         (None, _) => {
             return Check::skipped(
                 name,

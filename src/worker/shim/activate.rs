@@ -1,6 +1,7 @@
 //! Activates the submitter's venv or conda environment. Runs in the job's process, as the job's user, before `exec`.
 
 use std::{
+    collections::BTreeSet,
     fs,
     path::Path,
     process::{Command, Stdio},
@@ -78,7 +79,12 @@ fn add_conda_variables(
         root.file_name().unwrap_or_default().to_string_lossy()
     };
     merge(env, "CONDA_DEFAULT_ENV", &name);
-    for (name, value) in state.env_vars.iter().filter(|(_, value)| *value != "***unset***") {
+    let files = root.join("etc/conda/env_vars.d").read_dir().into_iter().flatten().flatten();
+    let of_packages = BTreeSet::from_iter(files.map(|it| it.path()))
+        .into_iter()
+        .filter_map(|it| serde_json::from_slice::<Variables>(&fs::read(it).ok()?).ok());
+    let variables = Variables::from_iter(of_packages.flatten().chain(state.env_vars));
+    for (name, value) in variables.iter().filter(|(_, value)| *value != "***unset***") {
         notices.extend(merge(env, name, value));
     }
     let hooks = root.join("etc/conda/activate.d");

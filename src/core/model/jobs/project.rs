@@ -233,8 +233,6 @@ impl DependencyFormat {
 }
 
 impl PackageManager {
-    pub const ALL: [PackageManager; 2] = [PackageManager::Uv, PackageManager::Pixi];
-
     pub fn program(self) -> &'static str {
         match self {
             PackageManager::Uv => "uv",

@@ -199,6 +199,7 @@ impl LaunchBuilder {
                 driver,
                 min_cuda: spec.project().min_cuda,
             };
+            setup.driver = driver;
             setup.cuda = Some(target)
                 .filter(|it| !it.gpus.is_empty() && it.min_cuda != Some(CudaVersion::NONE));
         }

@@ -7,10 +7,12 @@ use std::{
 };
 
 use super::tool::Tool;
+use crate::data::settings::setup::Setup;
 use drigs_core::model::{Environment, Millis, submit_context::Variables};
 
 /// The build of one environment. Relative paths are in the job's working directory, which is the current one.
 pub struct Build<'a> {
+    pub setup: &'a Setup,
     pub wanted: &'a Environment,
     /// The dependency file, or the empty string if there is none.
     pub file: &'a str,

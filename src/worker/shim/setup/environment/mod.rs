@@ -4,11 +4,15 @@
 //! into the user's cache, which [`overlay`](super::overlay) protects.
 
 mod build;
+mod conda;
+mod conda_pip;
+mod conda_programs;
 pub mod cuda;
 mod fatbin;
 mod hints;
 mod installed;
 mod lock_tools;
+mod micromamba;
 mod pip;
 mod pixi;
 pub mod repository;
@@ -86,11 +90,15 @@ fn build_from(
     {
         return Err(String::from("its tool cannot be kept from building packages").into());
     }
-    let program = find(manager.program())?;
+    let program = match manager {
+        PackageManager::Uv => find("uv")?,
+        PackageManager::Pixi => find("pixi").or_else(|_| find("micromamba"))?,
+    };
     let cache = launch.dirs.as_ref().and_then(|it| it.cache.as_ref());
     let cache =
         cache.ok_or_else(|| String::from("the job has no owner; upgrade the controllers"))?.path();
     let mut build = Build {
+        setup,
         wanted,
         file,
         is_locked: dependency_file::lock_of(here, file).is_some(),
@@ -123,7 +131,13 @@ fn build_from(
         Some(Format::Pylock) => lock_tools::install_pylock(&build)?,
         Some(Format::ToolLock(tool)) => lock_tools::install(&mut build, tool)?,
         Some(Format::PixiLock) => pixi::install_lock(&mut build)?,
-        Some(Format::CondaEnvironment) => pixi::install_conda_file(&mut build)?,
+        Some(Format::CondaEnvironment) => match conda_programs::micromamba(&build) {
+            Ok(_) => {
+                conda::create(&mut build)?;
+                conda::activate(&mut build)?
+            }
+            Err(missing) => pixi::install_conda_file(&mut build, &missing)?,
+        },
     }
     if !wanted.with.is_empty() {
         build.program = find(PackageManager::Uv.program())?;

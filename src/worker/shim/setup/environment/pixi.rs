@@ -4,8 +4,8 @@ use std::{fs, os::unix::fs::symlink, path::Path};
 
 use serde::Deserialize;
 
-use super::build::Build;
-use crate::shim::setup::command::{SetupError, cannot};
+use super::{build::Build, conda_programs};
+use crate::shim::setup::command::{SetupError, cannot, notice};
 use drigs_core::model::submit_context::Variables;
 
 /// The output of `pixi shell-hook --json`.
@@ -26,7 +26,11 @@ pub fn install_lock(build: &mut Build<'_>) -> Result<(), SetupError> {
     activate(build, &workspace)
 }
 
-pub fn install_conda_file(build: &mut Build<'_>) -> Result<(), SetupError> {
+/// Installs a conda file on a worker that cannot get micromamba, such as an upgraded one without access to conda-forge.
+pub fn install_conda_file(build: &mut Build<'_>, missing: &SetupError) -> Result<(), SetupError> {
+    notice(&format!(
+        "warning: {missing}. pixi takes its place, which can choose other builds than conda, and leaves out the project's own package"
+    ));
     let workspace = build.dir.join("pixi");
     build.manager("init").arg("--import").args([&build.path(), &workspace]).run()?;
     if let Some(cutoff) = &build.cutoff {
@@ -39,6 +43,11 @@ pub fn install_conda_file(build: &mut Build<'_>) -> Result<(), SetupError> {
         let text = format!("[workspace]\nexclude-newer = \"{cutoff}\"\n{rest}");
         fs::write(&path, text).map_err(|error| cannot("write to", &path, &error))?;
     }
+    if let Some(cuda) = conda_programs::cuda(build).filter(|it| !it.is_empty()) {
+        let add = build.manager("workspace system-requirements add cuda").arg(&cuda);
+        add.arg("--manifest-path").arg(&workspace).check()?;
+        build.set("CONDA_OVERRIDE_CUDA", cuda);
+    }
     activate(build, &workspace)
 }
 
@@ -46,9 +55,13 @@ pub fn install_conda_file(build: &mut Build<'_>) -> Result<(), SetupError> {
 fn activate(build: &mut Build<'_>, workspace: &Path) -> Result<(), SetupError> {
     build.set_default("PIXI_CACHE_DIR", build.cache.join("pixi").display());
     build.set_default("PIXI_TLS_ROOT_CERTS", "system");
+    let program = conda_programs::pixi(build)?;
+    if program != build.program {
+        build.append_to_path(&program.with_file_name(""));
+    }
     let hook = || {
         build
-            .manager("shell-hook")
+            .tool(&program, "shell-hook")
             .args(["--json", "--manifest-path"])
             .arg(workspace)
             .args(build.is_locked.then_some("--locked"))
