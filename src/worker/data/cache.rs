@@ -1,4 +1,4 @@
-//! The directories that a worker keeps between jobs: each user's cache, datasets and images.
+//! The directories that a worker keeps between jobs: each user's caches, datasets and images.
 //!
 //! Beside each directory `NAME` is `NAME.lock`, on which every attempt that uses the directory holds a shared lock. Its modification
 //! time is when a job last began to use it, or was waiting to. `NAME.size` has the last measured size, and `NAME.owner` the name of its user.
@@ -212,7 +212,9 @@ pub fn remove_user(data: &DataDir, user: &UserName, uid: Option<u32>) -> io::Res
             remove_tree(&entry.sibling(OWNER))?;
         }
     }
-    remove_tree(Entry::of_user(data, user).path())
+    let packages = Entry::of_user(data, user);
+    remove_tree(super::compile_caches::beside(&packages).path())?;
+    remove_tree(packages.path())
 }
 
 /// Returns the version of the image `key` that was completed last.

@@ -3,6 +3,7 @@
 pub mod attempt_dir;
 pub(crate) mod cache;
 pub(crate) mod checkpoint_dir;
+pub(crate) mod compile_caches;
 pub mod contact;
 pub(crate) mod control;
 pub(crate) mod datasets;

@@ -85,6 +85,7 @@ mod tests {
             account: None,
             results_file: dir.path().join(FILE),
             cache: None,
+            compiled: None,
         };
         assert_eq!(read(&dirs), None);
         fs::write(dir.path().join("other"), r#"{"a": 1}"#).unwrap();

@@ -12,13 +12,14 @@ use std::{
 };
 
 use rustix::{
-    fs::statvfs,
+    fs::{Mode, OFlags, StatVfsMountFlags, statvfs, symlinkat},
     process::{fchdir, geteuid},
     thread::{LinkNameSpaceType, move_into_link_name_space},
 };
 
 use super::script::Script;
-use crate::data::attempt_dir::{AttemptDir, DataDir, Launch, TMP_LINK};
+use crate::data::attempt_dir::{AttemptDir, DataDir, Launch, TMP_LINK, create_owned_dir};
+use crate::data::compile_caches;
 use crate::system::{
     env::{DEFAULT_MPS_SOCKET, MPS, TMPDIR},
     sys,
@@ -116,6 +117,33 @@ pub fn create_tmp(dir: &AttemptDir, launch: &mut Launch) -> io::Result<()> {
     symlink(&path, dir.path().join(TMP_LINK)).inspect_err(|_| _ = fs::remove_dir(&path))?;
     launch.env.insert(TMPDIR.to_owned(), path.to_string_lossy().into_owned());
     launch.account.as_ref().map_or(Ok(()), |it| lchown(&path, Some(it.uid), Some(it.gid)))
+}
+
+/// Sets the variables of the [`compile_caches`], and returns the lock that keeps those from being evicted. If they cannot be used, as on
+/// a full disk, the job still starts, and its compilers use their own defaults.
+pub fn open_compile_caches(launch: &mut Launch) -> Option<File> {
+    let (entry, variables) = launch.dirs.as_ref()?.compiled.as_ref()?;
+    launch.env.retain(|_, value| !compile_caches::is_default(value));
+    let (lock, dir) = (entry.hold().ok()?, entry.path());
+    create_owned_dir(dir, launch.account.as_ref()).ok()?;
+    statvfs(dir).ok().filter(|it| !it.f_flag.contains(StatVfsMountFlags::NOEXEC))?;
+    // Apptainer passes variables into a container that the job starts itself.
+    let bind = (String::from("APPTAINER_BINDPATH"), dir.display().to_string());
+    for (name, value) in variables.clone().into_iter().chain([bind]) {
+        launch.env.entry(name).or_insert(value);
+    }
+    // Inductor keeps its precompiled headers at its default path, whatever its variable says.
+    let user = ["LOGNAME", "USER"].iter().find_map(|it| launch.env.get(*it).cloned());
+    let user =
+        user.or_else(|| Some(nix::unistd::User::from_uid(nix::unistd::geteuid()).ok()??.name));
+    if let (Some(_), Some(user)) = (&launch.scratch.tmp, user) {
+        let name = user.replace(['\\', '/', ':', '*', '?', '"', '<', '>', '|'], "_");
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        // The user owns this directory, and could have replaced it with a link.
+        let _ = rustix::fs::open(&launch.env[TMPDIR], flags, Mode::empty())
+            .and_then(|tmp| symlinkat(dir, tmp, format!("torchinductor_{name}")));
+    }
+    Some(lock)
 }
 
 #[cfg(test)]

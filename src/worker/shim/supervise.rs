@@ -144,6 +144,7 @@ impl Shim {
         launch.groups.iter().try_for_each(Group::create).map_err(StartError::group)?;
         let mut locks = setup::open(dir, &launch)?;
         scratch::create_tmp(dir, &mut launch).map_err(StartError::runtime_dir)?;
+        locks.extend(scratch::open_compile_caches(&mut launch));
         let own_limit = OwnLimit::watch(&launch);
         let oom_kills = OomKills::watch(launch.groups.iter().map(|group| &*group.path), started);
         let signals = sys::signal_fd()?;

@@ -13,6 +13,8 @@ pub const JOB_USER: &str = "DRIGS_JOB_USER";
 /// The variable with the random value that marks an attempt's processes.
 pub const NONCE: &str = "DRIGS_ATTEMPT_NONCE";
 pub const TMPDIR: &str = "TMPDIR";
+/// The start of a `TMPDIR`'s name. The path is short, because programs create sockets below it, whose paths have at most 107 bytes.
+pub(crate) const TMPDIR_PREFIX: &str = "drigs-tmp-";
 /// The search path of a job that has no `PATH`.
 pub const SHELL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 /// The agent's environment variables that jobs inherit, in addition to `LC_*`. The allowlist keeps out secrets, loader settings

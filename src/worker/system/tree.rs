@@ -54,14 +54,16 @@ pub fn walk(
     traverse(root, &mut visit, &mut |_, _| ())
 }
 
-/// Returns the disk usage of everything below `root`.
+/// Returns the disk usage of everything below `root`. A file with several links there counts once.
 ///
 /// # Errors
 /// As for [`walk`].
 pub fn usage(root: &Path) -> io::Result<Amount> {
-    let mut total = Amount::default();
+    let (mut total, mut linked) = (Amount::default(), std::collections::BTreeSet::new());
     walk(root, &mut |_, _, stat| {
-        total += Amount::of_file(stat.st_blocks.unsigned_abs());
+        if stat.st_nlink == 1 || linked.insert(stat.st_ino) {
+            total += Amount::of_file(stat.st_blocks.unsigned_abs());
+        }
         Next::Enter
     })?;
     Ok(total)

@@ -5,10 +5,11 @@ use std::{collections::BTreeMap, path::Path};
 use super::{Work, path_text};
 use crate::data::cache::{self, Kind};
 use crate::data::settings::setup::{ENV_DIR, Entry, JobDirs, LocalDataset, Setup};
-use crate::data::{datasets, results};
+use crate::data::{compile_caches, datasets, results};
+use crate::system::env::{CONTAINER_CACHE, CONTAINER_HOME, TMPDIR_PREFIX};
 use crate::system::programs;
 use crate::{data::attempt_dir::DataDir, system::account::Account};
-use drigs_core::model::{Assignment, Collect as _, UserName};
+use drigs_core::model::{Assignment, Collect as _, UserName, submit_context};
 
 /// Returns the attempt's directories and setup, and adds their variables and mounts to `work`. `owners` has the accounts of the
 /// users whose commands fill the job's datasets. A job `in_apptainer` always has a setup, in which it gets its image.
@@ -34,6 +35,24 @@ pub fn plan(
     let user = assignment.user.as_ref().filter(|_| in_container || project.environment.is_some());
     let cache = user.map(|user| Entry::of_user(data, user));
     work.cache = cache.as_ref().map(|it| path_text(it.path()));
+    let mut chosen = submit_context::captured(&spec.env).into_map();
+    chosen.extend(submit_context::explicit(&spec.env));
+    // Another job's `TMPDIR` is not passed on.
+    chosen.retain(|_, value| !value.contains(TMPDIR_PREFIX));
+    let defaults = |dir: &Path| compile_caches::defaults(dir, assignment.nodes, &chosen);
+    let compiled = assignment.user.as_ref().filter(|_| !in_container).map(|user| {
+        let entry = compile_caches::beside(&Entry::of_user(data, user));
+        let variables = defaults(entry.path());
+        (entry, variables)
+    });
+    let mut targets = spec.container.iter().flat_map(|it| it.volumes.values());
+    let hides_cache = targets.any(|volume| {
+        let target = Path::new(volume.split(':').next().unwrap_or_default());
+        target == CONTAINER_HOME || Path::new(CONTAINER_CACHE).starts_with(target)
+    });
+    if in_container && !hides_cache && !spec.env.contains_key("HOME") {
+        work.variables.extend(defaults(&compile_caches::within(CONTAINER_CACHE)));
+    }
 
     let mut local = Vec::new();
     for (used, dataset) in
@@ -57,12 +76,16 @@ pub fn plan(
         }),
     });
     let volumes = spec.container.iter().flat_map(|it| it.volumes.keys().cloned()).collect();
-    (JobDirs { account: work.account.clone(), results_file, cache, volumes }, setup.map(Box::new))
+    (
+        JobDirs { account: work.account.clone(), results_file, cache, compiled, volumes },
+        setup.map(Box::new),
+    )
 }
 
 /// Returns the cache entries that an attempt may use. For a container, those include all of its user's images. Blocks.
 pub fn caches(data: &DataDir, Assignment { spec, user, .. }: &Assignment) -> Vec<Entry> {
     let mut entries = Vec::from_iter(datasets::entries(data, spec));
+    entries.extend(user.iter().map(|it| compile_caches::beside(&Entry::of_user(data, it))));
     let in_container = spec.uses_container();
     if let Some(user) =
         user.as_ref().filter(|_| in_container || spec.project().environment.is_some())

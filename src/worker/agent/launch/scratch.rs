@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use tracing::warn;
 
 use crate::data::attempt_dir::{DataDir, Launch, Scratch};
-use crate::system::env::TMPDIR;
+use crate::system::env::{TMPDIR, TMPDIR_PREFIX};
 use crate::system::sys;
 use drigs_core::model::{JobSpec, submit_context};
 
@@ -15,8 +15,6 @@ pub struct ScratchPlanner {
     can_mount: bool,
 }
 
-/// The start of a `TMPDIR`'s name. The path is short, because programs create sockets below it, whose paths have at most 107 bytes.
-const PREFIX: &str = "drigs-tmp-";
 const SHM: &str = "/dev/shm";
 
 impl ScratchPlanner {
@@ -43,14 +41,14 @@ impl ScratchPlanner {
         // A job that another job submits must not inherit a directory that ends with that one.
         let captured = submit_context::captured(&spec.env).find(|(name, _)| name == TMPDIR);
         let has_own = spec.env.contains_key(TMPDIR)
-            || captured.is_some_and(|(_, it)| !it.contains(&format!("/{PREFIX}")));
+            || captured.is_some_and(|(_, it)| !it.contains(&format!("/{TMPDIR_PREFIX}")));
         let hash = blake3::hash(format!("{cluster} {}", launch.attempt).as_bytes()).to_hex();
         let root = self.root.as_ref().filter(|_| !has_own && !launch.is_contained());
         let mut dirs =
             launch.preferred_dir.iter().chain([&launch.working_dir]).chain(launch.env.get(TMPDIR));
         let needs_host = dirs.any(|it| Path::new(it).starts_with(SHM));
         Scratch {
-            tmp: root.map(|it| it.join(format!("{PREFIX}{:.10}", hash.as_str()))),
+            tmp: root.map(|it| it.join(format!("{TMPDIR_PREFIX}{:.10}", hash.as_str()))),
             shared_memory: self.can_mount && launch.container.is_none() && !needs_host,
         }
     }

@@ -24,6 +24,9 @@ pub struct JobDirs {
     pub results_file: PathBuf,
     /// The cache of the job's user.
     pub cache: Option<Entry>,
+    /// The user's `data::compile_caches`, and the variables that point to them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compiled: Option<(Entry, BTreeMap<String, String>)>,
     /// The host paths that the user wants mounted in the container.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,

@@ -3,6 +3,7 @@
 //! A job's *setup* runs in its main process, between `fork` and `exec`. It is thus supervised like the job: it has the job's cgroups
 //! and output, and stops or pauses with it. The shim learns that the setup has ended when `exec` closes the process's error pipe.
 
+mod alias;
 mod command;
 pub mod datasets;
 mod environment;
@@ -55,7 +56,8 @@ pub fn open(dir: &AttemptDir, launch: &Launch) -> io::Result<Vec<File>> {
             None,
         )?;
         if setup.environment.is_some() {
-            overlay::prepare(&setup.dir, account)?;
+            let can_mount = overlay::prepare(&setup.dir, account)?;
+            alias::prepare(&setup.dir, can_mount, account.is_some())?;
         }
         for local in &setup.datasets {
             let Some(entry) = &local.entry else { continue };
@@ -66,8 +68,9 @@ pub fn open(dir: &AttemptDir, launch: &Launch) -> io::Result<Vec<File>> {
     Ok(locks)
 }
 
-/// Removes what the setup has added to the working directory of an attempt that has ended.
+/// Removes what the setup has added outside the environment of an attempt that has ended.
 pub fn close(launch: &Launch) {
+    launch.setup.iter().for_each(|it| alias::remove(&it.dir));
     if launch.setup.as_ref().is_some_and(|it| it.git.is_some()) && launch.runs_in_its_files() {
         environment::repository::remove(launch.working_dir.as_ref());
     }

@@ -32,14 +32,15 @@ use crate::system::{
 pub struct Mounter(Pid, UnixStream);
 
 /// Gives the shim its own mounts, if it may, and then creates the directories for the overlay over `env`. The job can replace none.
-pub fn prepare(env: &Path, account: Option<&Account>) -> io::Result<()> {
+/// Returns whether it may.
+pub fn prepare(env: &Path, account: Option<&Account>) -> io::Result<bool> {
     // A process with datasets has mounts of its own, which must receive the overlay.
     if sys::unshare_mounts().and_then(|()| sys::share_mounts()).is_err() {
-        return Ok(());
+        return Ok(false);
     }
     let changes = env.with_file_name(CHANGES_DIR);
     DirBuilder::new().recursive(true).mode(0o700).create(changes.join("work"))?;
-    create_owned_dir(&changes.join("upper"), account)
+    create_owned_dir(&changes.join("upper"), account).map(|()| true)
 }
 
 impl Mounter {

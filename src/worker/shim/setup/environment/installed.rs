@@ -48,8 +48,24 @@ impl Saved {
 /// Returns the `.dist-info` directory of the package that was installed from `dir`.
 pub fn from_dir(build: &Build<'_>, dir: &Path) -> Option<PathBuf> {
     let dir = dir.canonicalize().ok()?;
-    packages(&build.venv())
-        .find(|it| local_source(it).and_then(|it| it.canonicalize().ok()).as_ref() == Some(&dir))
+    from_dirs(&build.prefix()).find(|it| it.1 == dir).map(|it| it.0)
+}
+
+/// Returns the `.dist-info` directories of the packages that were installed from a directory, each with its canonical path.
+pub fn from_dirs(prefix: &Path) -> impl Iterator<Item = (PathBuf, PathBuf)> + use<> {
+    packages(prefix).filter_map(|package| {
+        let source = local_source(&package)?.canonicalize().ok()?;
+        source.is_dir().then_some((package, source))
+    })
+}
+
+/// Returns the files of a package, relative to its `site-packages`.
+pub fn files(package: &Path) -> io::Result<Vec<String>> {
+    let mut rows = csv::ReaderBuilder::new()
+        .has_headers(false)
+        .flexible(true)
+        .from_path(package.join("RECORD"))?;
+    rows.records().map(|row| Ok(row?[0].to_owned())).collect()
 }
 
 /// Fails if the package from `dir` lacks one of the job's extras, about which pip and uv only warn.
@@ -65,9 +81,17 @@ pub fn require_extras(build: &Build<'_>, dir: &Path) -> Result<(), SetupError> {
 
 /// Returns the `.dist-info` directories of an environment.
 pub fn packages(venv: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    let list = |dir: PathBuf| dir.read_dir().into_iter().flatten().flatten().map(|it| it.path());
-    let all = list(venv.join("lib")).flat_map(move |it| list(it.join("site-packages")));
-    all.filter(|it| it.extension().is_some_and(|it| it == "dist-info"))
+    sites(venv).flat_map(list).filter(|it| it.extension().is_some_and(|it| it == "dist-info"))
+}
+
+/// Returns the `site-packages` directories of an environment.
+pub fn sites(prefix: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let dirs = list(prefix.join("lib")).filter(|it| !it.is_symlink());
+    dirs.map(|it| it.join("site-packages")).filter(|it| it.is_dir())
+}
+
+fn list(dir: PathBuf) -> impl Iterator<Item = PathBuf> {
+    dir.read_dir().into_iter().flatten().flatten().map(|it| it.path())
 }
 
 /// Returns the file or directory from which a package was installed.
@@ -83,12 +107,8 @@ fn link_packages(from: &Path, to: &Path, old: &str, new: &str) -> io::Result<()>
     for package in packages(from).filter(|it| local_source(it).is_none()) {
         let site = package.strip_prefix(from).expect("it was listed there").with_file_name("");
         fs::create_dir_all(to.join(&site))?;
-        let mut rows = csv::ReaderBuilder::new()
-            .has_headers(false)
-            .flexible(true)
-            .from_path(package.join("RECORD"))?;
-        for row in rows.records() {
-            let name = site.join(&row?[0]);
+        for name in files(&package)? {
+            let name = site.join(name);
             let (source, target) = (from.join(&name), to.join(&name));
             // Two packages can list one file, and one can list bytecode that was never written.
             if target.exists() || !source.is_file() {
