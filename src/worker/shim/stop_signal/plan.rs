@@ -97,7 +97,10 @@ impl Plan {
     pub fn withholds(&self, index: usize) -> bool {
         self.handles(index)
             && self.nodes[index].state == State::Signalled
-            && !self.below(index).into_iter().any(|it| self.is_stopping(it))
+            && !self
+                .below(index)
+                .into_iter()
+                .any(|it| self.is_stopping(it) && self.nodes[it].role != Role::Exempt)
     }
 
     pub fn raise(&mut self, index: usize, state: State) {
@@ -227,6 +230,17 @@ mod tests {
             }
             assert_eq!(plan.live().count(), 0, "seed {seed}");
         }
+    }
+
+    /// After `train | tee log &`, the shell's `$!` is `tee`.
+    #[test]
+    fn a_signal_for_a_reader_does_not_count_as_passed_on() {
+        let node = |parent, role| Node { parent, role, ..Node::default() };
+        let mut plan =
+            Plan::new(vec![node(None, Program), node(Some(0), Program), node(Some(0), Exempt)]);
+        assert_eq!(plan.take_due(), [0]);
+        assert!(!plan.forward(0, &[2]) && plan.withholds(0));
+        assert!(plan.forward(0, &[1]) && !plan.withholds(0));
     }
 
     #[test]
