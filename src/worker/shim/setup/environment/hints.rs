@@ -26,13 +26,17 @@ pub fn find(output: &str, file: &str) -> Option<String> {
         () if has("python-build-standalone|No interpreter found|No download found") => "this worker lacks the Python version and cannot download it; install it there, or choose another with --python".into(),
         () if has("Git operation failed|Failed to clone") => "the worker cannot fetch a dependency from Git; check its address, and pass credentials with --secret".into(),
         () if has("error sending request|attempts to connect|ConnectError|Max retries exceeded") => "the worker cannot reach the package index; check its network, or pass a proxy with -e https_proxy=URL".into(),
-        () if has("missing an upload date|has no publish time") => "the index has no upload times; add -e UV_EXCLUDE_NEWER=false".into(),
+        () if has("missing an upload date|has no publish time") => "the index has no upload times, which your `exclude-newer` needs; add -e UV_EXCLUDE_NEWER=false".into(),
         () if has("unable to detect version") => "the package takes its version from Git; submit from the root of a clone, or add -e SETUPTOOLS_SCM_PRETEND_VERSION=1.0".into(),
-                () if has("filtered by `exclude-newer") => "a required package or build tool is newer than --resolve-at; give a later date, or `now`".into(),
+        () if has("filtered by `exclude-newer") => "a required package or build tool is newer than --resolve-at; give a later date, or `now`".into(),
+        () if has("Distribution not found at") && has("/conda/feedstock_root/|/conda-bld/|/croot/|file:///tmp/build/|/ci/|/ci_3") => "`pip freeze` wrote the paths at which conda's packages were built; write the file with `pip list --format=freeze`, or use `conda env export >environment.yml`".into(),
+        () if has("no such comparison operator \"=\"|_libgcc_mutex=|_openmp_mutex=|@EXPLICIT") => "a requirement has conda's syntax; pip needs `==`, and conda's packages need the file of `conda env export >environment.yml`".into(),
+        () if output.lines().any(|it| (it.contains(" ../") || it.contains("'../")) && (it.contains("No such file") || it.contains("doesn't match any files"))) => "the build reads a file above its directory, which is not in the upload; submit from a directory that contains it, and name the project with --project-file".into(),
         () if has("Distribution not found at") => "a dependency's path is not in the upload; submit from a directory that contains it, and name the project with --project-file".into(),
-        () if has("error: Failed to parse|error: Couldn't parse") => "a requirement or file has a syntax error, which the output shows; --with takes commas between packages".into(),
+        () if has("error: Failed to parse|error: Couldn't parse|error: Unexpected '") => "a requirement or file has a syntax error, which the output shows; --with takes commas between packages".into(),
+        () if has("Error parsing included file") => "a file that `-r` or `-c` includes is invalid or not in the upload; correct it, or add it with --files".into(),
         () if has("'sklearn' PyPI package") => "`sklearn` is an old name; require scikit-learn, or add -e SKLEARN_ALLOW_DEPRECATED_SKLEARN_PACKAGE_INSTALL=True".into(),
-() if minor.is_some() => format!("a required version has no build for this Python; add --python 3.{}", minor?),
+        () if minor.is_some() => format!("a required version has no build for this Python; add --python 3.{}", minor?),
         () if has("does not satisfy Python|Python requirement|not supported by the project|not allowed by the project|requires a different Python|requires Python|lock targets") => "the project needs another Python version, which the output names; choose it with --python".into(),
         () if has("'pkg_resources'|'distutils|named 'imp'|ImpImporter|use_2to3|SafeConfigParser|cython_sources|must be a string") => format!("a package is too old for today's build tools; {OLDER}"),
         () if module.is_some() && has("backend") => format!("a package imports `{0:.64}` while it is built; add --with {0:.64} -e UV_NO_BUILD_ISOLATION=1", module?),
@@ -46,7 +50,8 @@ pub fn find(output: &str, file: &str) -> Option<String> {
     })
 }
 
-fn stale(file: &str) -> String {
+/// Returns the hint for an outdated lock.
+pub fn stale(file: &str) -> String {
     let without = "or install without it by naming another file with --project-file";
     let remedy = match file.rsplit('/').next().unwrap_or(file) {
         "poetry.lock" => format!("run `poetry lock`, {without}"),

@@ -6,7 +6,16 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{build::Build, installed::Saved, pip, tool::Tool, uv};
+use super::{
+    build::Build,
+    extensions, hints,
+    installed::{self, Saved},
+    installer,
+    memo::Memo,
+    pip, requirements,
+    tool::{Tool, is_workers_fault, mentions},
+    uv,
+};
 use crate::shim::setup::command::{SetupError, cannot, notice};
 use drigs_client::spec::dependency_file::{Lock, Manifest};
 use drigs_core::model::LockTool;
@@ -15,7 +24,8 @@ pub fn install_pylock(build: &Build<'_>) -> Result<(), SetupError> {
     create_venv(build)?;
     let mut install = pip::install(build).arg("-r").arg(build.path()).args(build.extras("--extra"));
     install.command.env("UV_PREVIEW_FEATURES", "pylock");
-    install.run()?;
+    extensions::prepare(build, &[], Some(&install))?;
+    installer::run(build, install)?;
     if Manifest::read(Path::new("."), build.file)?.has_static_dependencies() {
         // The format has no hash of its inputs. Without an index, only what is installed can satisfy them.
         let check =
@@ -30,73 +40,202 @@ pub fn install_pylock(build: &Build<'_>) -> Result<(), SetupError> {
 /// Lets `tool` install its lock file. These tools unpack every package again, so what they installed is [`Saved`].
 pub fn install(build: &mut Build<'_>, tool: LockTool) -> Result<(), SetupError> {
     create_venv(build)?;
-    let program = provide(build, tool)?;
+    configure(build, tool);
     let build = &*build;
-    // Like uv, trust the certificate of a site's proxy.
-    let certificates = openssl_probe::probe().cert_file;
-    let variables = ["SSL_CERT_FILE", "REQUESTS_CA_BUNDLE"]
-        .into_iter()
-        .filter(|it| !build.job_env.contains_key(*it));
-    let call = |subcommand| {
-        let mut call = build.tool(&program, subcommand);
-        // Poetry ignores the active environment under conda's `base`.
-        call.command.current_dir(build.project_dir()).env_remove("CONDA_DEFAULT_ENV");
-        call.command.envs(variables.clone().zip(certificates.iter().cycle()));
-        call
-    };
-    let install = || match tool {
-        LockTool::Poetry => call("install").arg("--no-interaction").args(build.extras("--extras")),
-        LockTool::Pdm => {
-            call("install").args(["--check", "--frozen-lockfile"]).args(build.extras("--group"))
-        }
-        LockTool::Pipenv => call("sync").args(match &*build.wanted.extras.join(" ") {
-            "" => None,
-            "dev" => Some(String::from("--dev")),
-            names => Some(
-                format!("--categories=packages {names} ")
-                    .replace(" dev ", " dev-packages ")
-                    .trim_end()
-                    .into(),
-            ),
-        }),
-    };
-    let of_project = |error| SetupError { is_final: true, ..error };
+    let manifest = Manifest::read(Path::new("."), build.file)?;
     let saved = Saved::of(build);
     let is_cached = saved.restore().map_err(|error| cannot("write to", build.dir, &error))?;
-    if tool != LockTool::Pdm && !is_cached {
+    // Has the tool's path if the saved packages are all that it installs.
+    let complete = Memo::new(build, "complete", &build.python().canonicalize().ok());
+    let known = complete.text().map(PathBuf::from).filter(|it| is_cached && it.exists());
+    // PDM's hooks run for each job, and may import the project's package.
+    let has_hooks = tool == LockTool::Pdm
+        && manifest
+            .list(&["tool", "pdm", "scripts"])
+            .iter()
+            .any(|it| it == "pre_install" || it == "post_install");
+    let program =
+        known.map_or_else(|| install_dependencies(build, tool, is_cached, has_hooks), Ok)?;
+    if !is_cached {
+        match saved.save() {
+            Ok(()) if has_hooks || has_unsaved_packages(build) => {}
+            Ok(()) => complete.set(program.as_os_str().as_encoded_bytes()),
+            Err(error) => notice(&format!(
+                "warning: later jobs install these packages again: {}",
+                cannot("write to", build.cache, &error)
+            )),
+        }
+    }
+    let dir = build.dir.join("tools");
+    fs::create_dir(&dir)
+        .and_then(|()| symlink(&program, dir.join(name(tool))))
+        .map_err(|error| cannot("create", &dir, &error))?;
+    try_own_package(build, tool, &program, &manifest);
+    Ok(())
+}
+
+/// Returns the program that installed them.
+fn install_dependencies(
+    build: &Build<'_>,
+    tool: LockTool,
+    is_cached: bool,
+    has_hooks: bool,
+) -> Result<PathBuf, SetupError> {
+    let program = provide(
+        build,
+        tool,
+        match tool {
+            LockTool::Poetry => ">=2",
+            // New versions of its dependencies break PDM, and this extra pins them.
+            LockTool::Pdm => "[locked]>=2.26",
+            LockTool::Pipenv => "",
+        },
+    )?;
+    if !is_cached {
+        prepare(build, tool, &program)?;
+    }
+    let install = |program: &Path| match tool {
+        LockTool::Poetry => call(build, program, "install")
+            .args(["--no-interaction", "--no-root"])
+            .args(build.extras("--extras")),
+        LockTool::Pdm => call(build, program, "install")
+            .arg("--frozen-lockfile")
+            .args((!has_hooks).then_some("--no-self"))
+            .args(build.extras("--group")),
+        LockTool::Pipenv => {
+            call(build, program, "sync").args(match &*build.wanted.extras.join(" ") {
+                "" => None,
+                "dev" => Some(String::from("--dev")),
+                names => Some(
+                    format!("--categories=packages {names} ")
+                        .replace(" dev ", " dev-packages ")
+                        .trim_end()
+                        .into(),
+                ),
+            })
+        }
+    };
+    // A dry run downloads nothing, so its failure does not depend on the worker.
+    let is_valid = |program: &Path| install(program).args(["--dry-run", "--quiet"]).check().is_ok();
+    let Err(error) = install(&program).args((tool == LockTool::Pdm).then_some("--check")).run()
+    else {
+        return Ok(program);
+    };
+    match tool {
+        LockTool::Pdm if mentions(&error.output, "run `pdm lock`") => {
+            relock(build, install(&program)).map(|()| program)
+        }
+        LockTool::Pipenv => Err(error),
+        LockTool::Poetry | LockTool::Pdm if is_valid(&program) => Err(error),
+        LockTool::Pdm => Err(of_project(error)),
+        // Poetry 1 ignores the table `project`, which Poetry 2 validates and includes in the lock's hash.
+        LockTool::Poetry => {
+            let is_old = fs::read_to_string(build.path())
+                .is_ok_and(|it| !it.contains("generated by Poetry 2"));
+            let older = is_old.then(|| provide(build, tool, "<2").ok()).flatten();
+            let older = older.filter(|it| is_valid(it)).ok_or(of_project(error))?;
+            install(&older).run().map(|()| older)
+        }
+    }
+}
+
+/// Does what precedes the first installation of a lock.
+fn prepare(build: &Build<'_>, tool: LockTool, program: &Path) -> Result<(), SetupError> {
+    if tool != LockTool::Pdm {
         // Their older locks leave out pip and setuptools.
         pip::seed(build)?;
-    }
-    // PDM makes an environment of its own instead of failing.
-    if tool == LockTool::Pdm
-        && !is_cached
-        && Path::new(call("info").arg("--python").read()?.trim()) != build.python()
+    } else if Path::new(call(build, program, "info").arg("--python").read()?.trim())
+        .parent()
+        .and_then(|it| it.canonicalize().ok())
+        != build.venv().join("bin").canonicalize().ok()
     {
+        // PDM makes an environment of its own instead of failing.
         return Err(SetupError::of_project("`requires-python` in pyproject.toml excludes this Python; choose another with --python".into()));
     }
-    if tool == LockTool::Pipenv && !is_cached {
+    if tool == LockTool::Pipenv {
         // Older versions computed another hash of the same Pipfile.
         let older = build
             .manager("tool run")
             .arg("--directory")
             .arg(build.project_dir())
             .args(["pipenv<2025", "verify"]);
-        call("verify").check().or_else(|error| older.check().map_err(|_| of_project(error)))?;
+        call(build, program, "verify")
+            .check()
+            .or_else(|error| older.check().map_err(|_| of_project(error)))?;
     }
-    // A dry run downloads nothing, so its failure does not depend on the worker.
-    let is_invalid =
-        || tool != LockTool::Pipenv && install().args(["--dry-run", "--quiet"]).check().is_err();
-    install().run().map_err(|error| if is_invalid() { of_project(error) } else { error })?;
-    if !is_cached && let Err(error) = saved.save() {
-        notice(&format!(
-            "warning: later jobs install these packages again: {}",
-            cannot("write to", build.cache, &error)
-        ));
+    extensions::prepare(build, &[], None)
+}
+
+/// PDM has changed its format and its hash several times. `pdm install` then resolves again and prefers the locked versions, so the
+/// lock is current if those suffice.
+fn relock(build: &Build<'_>, install: Tool) -> Result<(), SetupError> {
+    let before = requirements::freeze(build);
+    install.run().map_err(of_project)?;
+    let locked = Lock::read(Path::new("."), build.file)?.packages;
+    let locked =
+        Vec::from_iter(locked.iter().filter_map(|(name, version)| {
+            Some(format!("{}=={version}", requirements::name(name)?))
+        }));
+    let is_expected = |name: &str, pin: &String| {
+        before.get(name) == Some(pin)
+            || ["pip", "setuptools", "wheel"].contains(&name)
+            || locked.iter().any(|it| it.split('+').next() == pin.split('+').next())
+    };
+    match requirements::freeze(build).iter().find(|(name, pin)| !is_expected(name, pin)) {
+        Some((_, pin)) => Err(SetupError::of_project(format!(
+            "the project needs {pin}, so {}",
+            hints::stale(build.file)
+        ))),
+        None => Ok(()),
     }
-    if tool == LockTool::Pipenv {
-        pip::try_own_package(build, false);
+}
+
+fn try_own_package(build: &Build<'_>, tool: LockTool, program: &Path, manifest: &Manifest) {
+    let text = |path: &[&str]| manifest.get(path).and_then(|it| it.as_str());
+    let is_off = |path: &[&str]| manifest.get(path).and_then(|it| it.as_bool()) == Some(false);
+    match tool {
+        LockTool::Poetry if is_off(&["tool", "poetry", "package-mode"]) => {}
+        // Poetry does not use the project's build backend, which may be missing or obsolete.
+        LockTool::Poetry
+            if !manifest.is_package
+                || text(&["build-system", "build-backend"]) != Some("poetry.core.masonry.api") =>
+        {
+            let install = call(build, program, "install").args(["--no-interaction", "--only-root"]);
+            install.run().unwrap_or_else(|error| pip::skip_own_package(&error));
+        }
+        LockTool::Pdm
+            if is_off(&["tool", "pdm", "distribution"])
+                || text(&["tool", "pdm", "package-type"]) == Some("application")
+                || text(&["project", "name"]).is_none_or(str::is_empty) => {}
+        LockTool::Poetry | LockTool::Pdm | LockTool::Pipenv => pip::try_own_package(build, false),
     }
-    Ok(())
+}
+
+/// Whether a package is from the project's files, or has no list of its files.
+fn has_unsaved_packages(build: &Build<'_>) -> bool {
+    let site =
+        installed::packages(&build.venv()).next().and_then(|it| it.parent()?.read_dir().ok());
+    site.into_iter().flatten().flatten().any(|it| {
+        it.file_name().to_string_lossy().contains(".egg")
+            || fs::read_to_string(it.path().join("direct_url.json"))
+                .is_ok_and(|it| mentions(&it, "\"file:|\"editable\""))
+    })
+}
+
+fn of_project(error: SetupError) -> SetupError {
+    SetupError { is_final: !is_workers_fault(&error.output), ..error }
+}
+
+fn call(build: &Build<'_>, program: &Path, subcommand: &str) -> Tool {
+    let mut call = build.tool(program, subcommand);
+    // Poetry ignores the active environment under conda's `base`.
+    call.command.current_dir(build.project_dir()).env_remove("CONDA_DEFAULT_ENV");
+    // Like uv, trust the certificate of a site's proxy.
+    let variables = ["SSL_CERT_FILE", "REQUESTS_CA_BUNDLE"]
+        .into_iter()
+        .filter(|it| !build.job_env.contains_key(*it));
+    call.command.envs(variables.zip(openssl_probe::probe().cert_file.iter().cycle()));
+    call
 }
 
 fn create_venv(build: &Build<'_>) -> Result<(), SetupError> {
@@ -104,17 +243,22 @@ fn create_venv(build: &Build<'_>) -> Result<(), SetupError> {
     uv::create_venv(build, true, lock.python.as_deref())
 }
 
-/// Installs the tool into the user's cache, points it to the environment, and puts it on the job's `PATH`.
-fn provide(build: &mut Build<'_>, tool: LockTool) -> Result<PathBuf, SetupError> {
-    let python = build.python().display().to_string();
-    let (name, version, settings) = match tool {
+fn name(tool: LockTool) -> &'static str {
+    match tool {
+        LockTool::Poetry => "poetry",
+        LockTool::Pdm => "pdm",
+        LockTool::Pipenv => "pipenv",
+    }
+}
+
+/// Points the tool to the environment and the user's cache, and puts it on the job's `PATH`.
+fn configure(build: &mut Build<'_>, tool: LockTool) {
+    let (name, python) = (name(tool), build.python().display().to_string());
+    let settings = match tool {
         // A keyring waits for a password (linkml/linkml#2210).
-        LockTool::Poetry => ("poetry", ">=2", vec![("POETRY_KEYRING_ENABLED", "false")]),
-        // New versions of its dependencies break PDM, and this extra pins them.
-        LockTool::Pdm => {
-            ("pdm", "[locked]>=2.26", vec![("PDM_PYTHON", &*python), ("PDM_CHECK_UPDATE", "false")])
-        }
-        LockTool::Pipenv => ("pipenv", "", vec![("PIPENV_NOSPIN", "1")]),
+        LockTool::Poetry => vec![("POETRY_KEYRING_ENABLED", "false")],
+        LockTool::Pdm => vec![("PDM_PYTHON", &*python), ("PDM_CHECK_UPDATE", "false")],
+        LockTool::Pipenv => vec![("PIPENV_NOSPIN", "1")],
     };
     settings.into_iter().for_each(|(name, value)| build.set_default(name, value));
     build.set_default(
@@ -122,6 +266,12 @@ fn provide(build: &mut Build<'_>, tool: LockTool) -> Result<PathBuf, SetupError>
         build.cache.join(name).display(),
     );
     build.set_default("UV_TOOL_DIR", build.cache.join("uv-tools").display());
+    build.append_to_path(&build.dir.join("tools"));
+}
+
+/// Installs the tool into the user's cache, and returns its path.
+fn provide(build: &Build<'_>, tool: LockTool, version: &str) -> Result<PathBuf, SetupError> {
+    let (name, python) = (name(tool), build.python().display().to_string());
     // Pipenv runs its pip in the environment, so the two need the same Python.
     let own_python = if tool == LockTool::Pipenv { &python } else { ">=3.10" };
     let find = build.manager("tool run").args([
@@ -132,10 +282,5 @@ fn provide(build: &mut Build<'_>, tool: LockTool) -> Result<PathBuf, SetupError>
     let mut find = Tool { name: format!("the installation of {name}"), is_uv: false, ..find };
     find.command.env_remove("UV_EXCLUDE_NEWER");
     let prefix = find.args(["python", "-Ic", "import sys; print(sys.prefix)"]).read()?;
-    let (program, dir) = (Path::new(prefix.trim()).join("bin").join(name), build.dir.join("tools"));
-    fs::create_dir(&dir)
-        .and_then(|()| symlink(&program, dir.join(name)))
-        .map_err(|error| cannot("create", &dir, &error))?;
-    build.append_to_path(&dir);
-    Ok(program)
+    Ok(Path::new(prefix.trim()).join("bin").join(name))
 }

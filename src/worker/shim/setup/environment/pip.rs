@@ -1,10 +1,21 @@
 //! Installs what pip would, with uv: only for this machine and Python, and only the extras that the job names.
 
-use std::path::Path;
+use std::{fs, os::unix::ffi::OsStrExt as _, path::Path};
 
-use super::{build::Build, hints, installed, tool::Tool, uv};
-use crate::shim::setup::command::{SetupError, notice};
-use drigs_client::spec::dependency_file::{self, Manifest};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
+
+pub use super::installer::install;
+use super::{
+    build::Build,
+    extensions, hints, installed, installer,
+    memo::Memo,
+    requirements,
+    tool::{Tool, mentions},
+    uv,
+};
+use crate::shim::setup::command::{SetupError, cannot, notice};
+use drigs_client::spec::dependency_file::{self, Manifest, Source as _};
+use drigs_core::model::DependencyFormat as Format;
 
 /// Prints the arguments for the wheels that `python -m venv` installs. Old code imports `pkg_resources` from them without declaring it.
 const SEED_WHEELS: &str = "import os, sys, sysconfig
@@ -14,6 +25,12 @@ for name in ['pip', 'setuptools'][:1 + (sys.version_info < (3, 12))]:
     if name in found: print('--find-links', d, name, sep='\\n')";
 /// Number of lines of output that are shown of a step that the job does without.
 const SKIPPED_LINES: usize = 8;
+/// What setuptools and Poetry say about a project of scripts.
+const NO_PACKAGE: &str = "Multiple top-level|No file/folder found for package";
+/// The settings of an optional step in a project that needs no index, whose worker may have none.
+const SHORT_WAITS: [(&str, &str); 3] =
+    [("UV_HTTP_RETRIES", "0"), ("UV_HTTP_CONNECT_TIMEOUT", "2"), ("UV_HTTP_TIMEOUT", "5")];
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
 
 /// Creates an environment with the packages of `python -m venv`.
 pub fn create_venv(build: &Build<'_>, is_project: bool) -> Result<(), SetupError> {
@@ -21,9 +38,18 @@ pub fn create_venv(build: &Build<'_>, is_project: bool) -> Result<(), SetupError
     seed(build)
 }
 
-/// Installs the packages of `python -m venv`, and those that builds without isolation need.
+/// Installs the packages of `python -m venv`.
 pub fn seed(build: &Build<'_>) -> Result<(), SetupError> {
-    let wheels = build.tool(build.python(), "-ISc").arg(SEED_WHEELS).read()?;
+    let changed = build.python().metadata().and_then(|it| it.modified()).ok();
+    let memo = Memo::new(build, "seed", &(build.python().canonicalize().ok(), changed));
+    let find = || {
+        build
+            .tool(build.python(), "-ISc")
+            .arg(SEED_WHEELS)
+            .read()
+            .inspect(|it| memo.set(it.as_bytes()))
+    };
+    let wheels = memo.text().map_or_else(find, Ok)?;
     if !wheels.is_empty() {
         // The project's settings, such as required hashes, do not apply.
         let mut seed = install(build).args(["--quiet", "--no-config", "--no-index"]);
@@ -32,9 +58,6 @@ pub fn seed(build: &Build<'_>) -> Result<(), SetupError> {
             .env_remove("UV_CONSTRAINT")
             .env_remove("UV_EXCLUDE_NEWER");
         seed.args(wheels.lines()).run()?;
-    }
-    if build.is_on("UV_NO_BUILD_ISOLATION") {
-        install(build).args(["setuptools>=64", "wheel"]).args(&build.wanted.with).run()?;
     }
     Ok(())
 }
@@ -51,10 +74,14 @@ pub fn install_package(build: &Build<'_>) -> Result<(), SetupError> {
                 .arg(build.project_dir())
                 .args(groups.iter().map(|it| format!("--group={it}")))
         };
-        match manifest.is_virtual() || build.only_wheels {
-            true => install().arg("-r").arg(&pyproject).args(build.extras("--extra")).run(),
-            false => install_editable(&install, &pyproject, &build.wanted.extras),
+        if manifest.is_virtual() || build.only_wheels {
+            let install = install().arg("-r").arg(&pyproject).args(build.extras("--extra"));
+            extensions::prepare(build, &[], Some(&install))?;
+            return installer::run(build, install);
         }
+        let (dir, extras) = (build.project_dir(), &build.wanted.extras);
+        extensions::prepare(build, &[], Some(&with_package(build, &install(), &dir, extras, "")?))?;
+        install_editable(build, &install(), &dir, extras)
     };
     // A job of 0.4.0, which used `uv sync`, may import them.
     let mut groups = manifest.default_groups();
@@ -78,68 +105,154 @@ pub fn install_package(build: &Build<'_>) -> Result<(), SetupError> {
 
 /// Installs a requirements file, and then the project's own package.
 pub fn install_requirements(build: &mut Build<'_>) -> Result<(), SetupError> {
-    if dependency_file::read(Path::new("."), build.file)?
-        .is_some_and(|it| it.contains("--extra-index-url"))
-    {
-        // pip takes the best version of all indexes, and uv that of the first.
-        build.set_default("UV_INDEX_STRATEGY", "unsafe-best-match");
-    }
     create_venv(build, false)?;
-    install(build).arg("-r").arg(build.path()).run()?;
+    install_file(build, &build.path())?;
     let package = dependency_file::package_of(Path::new("."), build.file);
     let Some(package) = package.filter(|_| !build.wanted.extras.is_empty() && !build.only_wheels)
     else {
         try_own_package(build, true);
         return Ok(());
     };
-    let package = Path::new(".").join(package);
-    install_editable(&|| install(build), &package, &build.wanted.extras)?;
-    installed::require_extras(build, &package.with_file_name(""))
+    let dir = Path::new(".").join(package).with_file_name("");
+    install_editable(build, &install(build), &dir, &build.wanted.extras)?;
+    installed::require_extras(build, &dir)
+}
+
+/// Does what `pip install -r` does.
+pub fn install_file(build: &mut Build<'_>, file: &Path) -> Result<(), SetupError> {
+    let lines = requirements::read(file);
+    if lines.iter().any(|it| it.contains("--extra-index-url")) {
+        // pip takes the best version of all indexes, and uv that of the first.
+        build.set_default("UV_INDEX_STRATEGY", "unsafe-best-match");
+    }
+    let install = install(build).arg("-r").arg(file);
+    extensions::prepare(build, &lines, Some(&install))?;
+    installer::run(build, install)
 }
 
 /// Installs the project's own package, if it has one and the dependency file did not. The job may not need it.
 pub fn try_own_package(build: &Build<'_>, with_dependencies: bool) {
-    let package =
-        dependency_file::package_of(Path::new("."), build.file).map(|it| Path::new(".").join(it));
-    let Some(package) = package.filter(|it| {
-        !build.only_wheels && installed::from_dir(build, &it.with_file_name("")).is_none()
-    }) else {
+    let package = dependency_file::package_of(Path::new("."), build.file);
+    let Some(package) = package.filter(|_| !build.only_wheels) else { return };
+    let dir = Path::new(".").join(package).with_file_name("");
+    // An earlier job's package comes without its dependencies.
+    if installed::from_dir(build, &dir).is_some()
+        && !(with_dependencies && build.has_local_packages())
+    {
         return;
-    };
-    let install = || install(build).args((!with_dependencies).then_some("--no-deps"));
-    if let Err(error) = install_editable(&install, &package, &[]) {
-        let hint = hints::find(&error.output, "").map(|it| format!(": {it}")).unwrap_or_default();
-        skip("the project's own package", &error, &hint);
     }
+    let layout = (dir.list(""), dir.list("src/"), fs::read(dir.join("setup.cfg")).ok());
+    let no_package = Memo::new(build, "no package", &layout);
+    if no_package.get().is_none() {
+        match install_own_package(build, &dir, with_dependencies) {
+            Ok(()) => return,
+            Err(error) if mentions(&error.output, NO_PACKAGE) => no_package.set(b""),
+            Err(error) => return skip_own_package(&error),
+        }
+    }
+    notice(
+        "warning: the job runs without the project's own package, because its build backend cannot tell which files belong to it; if the job needs it, set `packages` in pyproject.toml",
+    );
+}
+
+pub fn skip_own_package(error: &SetupError) {
+    let hint = hints::find(&error.output, "").map(|it| format!(": {it}")).unwrap_or_default();
+    skip("the project's own package", error, &hint);
 }
 
 /// Installs the packages of `--with`.
 pub fn install_additional(build: &Build<'_>) -> Result<(), SetupError> {
+    if build.file.is_empty() {
+        extensions::prepare(build, &[], None)?;
+    }
     let mut install =
         install(build).arg("--project").arg(build.project_dir()).args(&build.wanted.with);
     install.command.envs(build.cutoff.iter().map(|it| ("UV_EXCLUDE_NEWER", it)));
     install.name = String::from("the installation of --with");
-    install.run()
+    installer::run(build, install)
 }
 
-pub fn install(build: &Build<'_>) -> Tool {
-    build
-        .manager("pip install")
-        .arg("--python")
-        .arg(build.python())
-        .args(build.only_wheels.then_some("--no-build"))
+/// The user did not ask for this step, so it keeps the project's pins, and does not wait for an index that nothing else needs.
+fn install_own_package(
+    build: &Build<'_>,
+    dir: &Path,
+    with_dependencies: bool,
+) -> Result<(), SetupError> {
+    let installed = requirements::freeze(build);
+    let frozen = Vec::from_iter(installed.values().cloned());
+    let is_list = Format::of(build.file) == Some(Format::Requirements);
+    let mut pins = if is_list { requirements::read(&build.path()) } else { frozen.clone() };
+    let mut install = install(build);
+    if pins.iter().any(|it| it.starts_with("--no-index"))
+        || installed.keys().all(|it| it == "pip" || it == "setuptools")
+    {
+        install
+            .command
+            .envs(SHORT_WAITS.into_iter().filter(|it| !build.job_env.contains_key(it.0)));
+    }
+    let run = |install: Tool| install_editable(build, &install, dir, &[]);
+    if !with_dependencies {
+        return match run(install.copy().args(["--no-deps", "--offline"])) {
+            Err(error) if mentions(&error.output, "No solution found|connectivity is disabled") => {
+                run(install.arg("--no-deps"))
+            }
+            result => result,
+        };
+    }
+    pins.retain(|it| requirements::name(it).is_some_and(|it| installed.contains_key(&it)));
+    let run_with = |flag, lines: &[String]| match lines {
+        [] => run(install.copy()),
+        _ => run(install.copy().arg(flag).arg(requirements::write(build, "pins.txt", lines)?)),
+    };
+    // As requirements, the pins also keep what their own packages pin.
+    match run_with(if is_list { "-r" } else { "-c" }, &pins) {
+        Err(error) if mentions(&error.output, "when resolving dependencies|conflicting URLs") => {
+            run_with("--overrides", &frozen)?
+        }
+        result => return result,
+    }
+    notice(&format!(
+        "warning: the project's own package asks for other versions than {}, whose versions are kept; --with replaces one",
+        build.file
+    ));
+    Ok(())
+}
+
+/// Adds the package in `dir` through a file, because uv always builds a directory on its command line again.
+fn with_package(
+    build: &Build<'_>,
+    install: &Tool,
+    dir: &Path,
+    extras: &[String],
+    option: &str,
+) -> Result<Tool, String> {
+    let extras = if extras.is_empty() { String::new() } else { format!("[{}]", extras.join(",")) };
+    let dir = dir.canonicalize().map_err(|error| cannot("read", dir, &error))?;
+    let line =
+        format!("{option}file://{}{extras}", percent_encode(dir.as_os_str().as_bytes(), ESCAPED));
+    Ok(install.copy().arg("-r").arg(requirements::write(build, "package.txt", &[line])?))
 }
 
 /// Installs a package as a link to its files. Build backends from before 2022 can only install a copy.
 fn install_editable(
-    install: &dyn Fn() -> Tool,
-    pyproject: &Path,
+    build: &Build<'_>,
+    install: &Tool,
+    dir: &Path,
     extras: &[String],
 ) -> Result<(), SetupError> {
-    let extras = if extras.is_empty() { String::new() } else { format!("[{}]", extras.join(",")) };
-    let package = format!("{}{extras}", pyproject.parent().unwrap_or(pyproject).display());
-    match install().args(["--editable", &package]).run() {
-        Err(error) if error.is_final && !error.output.is_empty() => install().arg(package).run()?,
+    let run = |option| installer::run(build, with_package(build, install, dir, extras, option)?);
+    let origin = installed::from_dir(build, dir)
+        .and_then(|it| fs::read_to_string(it.join("direct_url.json")).ok());
+    if origin.is_some_and(|it| !it.replace(' ', "").contains("\"editable\":true")) {
+        return run("");
+    }
+    match run("-e ") {
+        Err(error)
+            if mentions(&error.output, "build backend|build_editable")
+                && !mentions(&error.output, NO_PACKAGE) =>
+        {
+            run("")?
+        }
         result => return result,
     }
     notice(

@@ -2,20 +2,90 @@
 //! the same version. Its commits are empty. A variable such as `SETUPTOOLS_SCM_PRETEND_VERSION` would serve only one backend, and
 //! would also apply to dependencies (pypa/setuptools-scm#321).
 
-use std::{fmt::Write as _, fs, path::Path};
+use std::{
+    collections::BTreeSet,
+    fmt::Write as _,
+    fs, io,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+};
 
-use super::build::Build;
+use cap_std::{ambient_authority, fs::Dir};
+
+use super::{build::Build, memo::Memo};
 use crate::shim::setup::command::{SetupError, cannot};
-use drigs_core::model::GitState;
+use drigs_core::model::{GitHistory, GitState};
 
 /// An empty file that stands for the submitter's untracked files, which some backends count as changes.
 const UNTRACKED: &str = ".drigs-untracked";
+const SCRIPT: &str = include_str!("repository.sh");
 
-/// Creates the repository beside the environment, and the link `.git` that points to it.
+/// Creates the repositories of the project and its submodules beside the environment, and the links `.git` that point to them.
 pub(super) fn create(build: &Build<'_>, git: &GitState) -> Result<(), SetupError> {
-    let Some(history) = git.history.as_ref().filter(|_| !Path::new(".git").is_dir()) else {
-        return Ok(());
-    };
+    for (number, (name, git)) in all(git).enumerate() {
+        let (root, repository) = (Path::new(name), build.dir.join(format!("git{number}")));
+        let Some(history) =
+            git.history.as_ref().filter(|_| root.is_dir() && !root.join(".git").is_dir())
+        else {
+            continue;
+        };
+        let failed = |error: io::Error| cannot("create", &repository, &error);
+        let _ = [".git", UNTRACKED].map(|it| fs::remove_file(root.join(it)));
+        let memo = Memo::new(build, &format!("git {name}"), &(git, SCRIPT, list(root)));
+        if let Some(archive) = memo.get() {
+            tar::Archive::new(&archive[..]).unpack(&repository).map_err(failed)?;
+        } else {
+            generate(build, root, &repository, git, history)?;
+            if !repository.exists() {
+                // The script has warned that there is no Git.
+                break;
+            }
+            let mut archive = tar::Builder::new(Vec::new());
+            archive.append_dir_all(".", &repository).map_err(failed)?;
+            memo.set(&archive.into_inner().map_err(failed)?);
+        }
+        // Some builds ask Git only if this is a directory.
+        symlink(&repository, root.join(".git")).map_err(failed)?;
+        if git.dirty && !history.modified {
+            fs::write(root.join(UNTRACKED), "").map_err(failed)?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the repositories' files in the working directory, which must not be among the job's results.
+pub fn remove(working_dir: &Path, git: &GitState) {
+    // The job may have replaced a submodule by a link to another directory.
+    let Ok(dir) = Dir::open_ambient_dir(working_dir, ambient_authority()) else { return };
+    for (root, _) in all(git) {
+        let _ = [".git", UNTRACKED].map(|name| dir.remove_file(Path::new(root).join(name)));
+    }
+}
+
+/// Returns each repository with its path, parents first.
+fn all(git: &GitState) -> impl Iterator<Item = (&str, &GitState)> {
+    let submodules = git.history.iter().flat_map(|it| &it.submodules);
+    [(".", git)].into_iter().chain(submodules.map(|(path, it)| (path.as_str(), it)))
+}
+
+fn list(dir: &Path) -> BTreeSet<PathBuf> {
+    let mut files = BTreeSet::new();
+    for entry in dir.read_dir().into_iter().flatten().flatten() {
+        match entry.file_type().is_ok_and(|it| it.is_dir()) {
+            true => files.extend(list(&entry.path())),
+            false => _ = files.insert(entry.path()),
+        }
+    }
+    files
+}
+
+fn generate(
+    build: &Build<'_>,
+    root: &Path,
+    repository: &Path,
+    git: &GitState,
+    history: &GitHistory,
+) -> Result<(), SetupError> {
     // See git-fast-import(1). The script replaces the last commit.
     let (mut stream, last) = (String::new(), history.commits.max(1));
     for age in (0..last).rev() {
@@ -24,7 +94,7 @@ pub(super) fn create(build: &Build<'_>, git: &GitState) -> Result<(), SetupError
     }
     let path = build.dir.join("commits");
     fs::write(&path, stream).map_err(|error| cannot("write to", &path, &error))?;
-    let mut script = build.tool("/bin/sh", "-ec").args([include_str!("repository.sh"), "sh"]);
+    let mut script = build.tool("/bin/sh", "-ec").args([SCRIPT, "sh"]);
     script.name = String::from("the creation of the Git repository");
     script.command.env_clear().env("PATH", &build.added["PATH"]).env("dir", build.dir).envs([
         ("commit", git.commit.to_lowercase()),
@@ -32,16 +102,11 @@ pub(super) fn create(build: &Build<'_>, git: &GitState) -> Result<(), SetupError
         ("abbrev", history.abbrev.clamp(4, 40).to_string()),
         ("branch", history.branch.clone().unwrap_or_default()),
         ("modified", history.modified.to_string()),
-        ("untracked", UNTRACKED.into()),
         ("dirty", git.dirty.to_string()),
     ]);
+    script.command.current_dir(root).env("repository", repository);
     let tags = history.tags.iter().map(|it| {
         [it.name.clone(), it.distance.min(last - 1).to_string(), it.annotated.to_string()]
     });
     script.args(tags.flatten()).run()
-}
-
-/// Deletes the repository's files in the working directory, which must not be among the job's results.
-pub fn remove(working_dir: &Path) {
-    let _ = [".git", UNTRACKED].map(|name| fs::remove_file(working_dir.join(name)));
 }

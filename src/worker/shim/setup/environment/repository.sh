@@ -2,19 +2,16 @@
 # Creates the repository of repository.rs, which sets the variables. The arguments are NAME DISTANCE ANNOTATED for each tag.
 # shellcheck disable=SC2154
 if ! command -v git >/dev/null; then
-  echo "drigs: warning: this worker has no git, so a package cannot take its version from tags" >&2
+  echo "drigs: warning: this worker has no git, so the job cannot read its commit or tags" >&2
   exit 0
 fi
 export GIT_CONFIG_NOSYSTEM=1 GIT_AUTHOR_DATE="@$time +0000" GIT_COMMITTER_DATE="@$time +0000"
 export GIT_AUTHOR_NAME=drigs GIT_AUTHOR_EMAIL='' GIT_COMMITTER_NAME=drigs GIT_COMMITTER_EMAIL=''
 [ ${#commit} = 40 ] || export GIT_DEFAULT_HASH=sha256
-repository=$dir/git
-rm -f .git "$untracked"
 git init --quiet --template= --separate-git-dir "$repository" .
-# Some builds ask Git only if this is a directory.
-ln -sf "$repository" .git
+trap 'rm .git' EXIT
 printf '[core]\nabbrev = %s\nfsync = none\ncompression = 0\n' "$abbrev" >>"$repository/config"
-git fast-import --quiet <"$dir/commits"
+git -c fastimport.unpackLimit=0 fast-import --quiet <"$dir/commits"
 
 # Backends package the files that Git tracks. Hashing them would take too long, so Git is told to leave their contents alone.
 blob=$(echo "The repository of a DRIGS job has only the names of its files." | git hash-object -w --stdin)
@@ -22,9 +19,7 @@ git ls-files --others | awk -v blob="$blob" '{ print "100644 " blob "\t" $0 }' |
 git ls-files -z | git update-index -z --skip-worktree --stdin
 if "$modified"; then
   git update-index --add --cacheinfo "100644,$blob,uncommitted changes"
-elif "$dirty"; then
-  : >"$untracked"
-else
+elif ! "$dirty"; then
   git config status.showUntrackedFiles no
 fi
 parent=$(git rev-parse --quiet --verify refs/drigs~) || :

@@ -34,13 +34,22 @@ const MAX_HELD: usize = 1 << 20;
 const PROGRESS: [&str; 6] =
     ["Resolved ", "Downloading ", "Downloaded ", "Building ", "Built ", "- Installing "];
 
+/// What the tools write after an error of the network or the machine, which other errors often follow.
+const WORKER_FAULTS: &str = "No space left on device|Disk quota exceeded|error sending request|attempts to connect|ConnectError|\
+    Max retries exceeded|Retrying (Retry|operation timed out|Read timed out";
+/// What the tools write about a fault that every worker would find.
+const PROJECT_FAULTS: &str = "error: Failed to parse|error: Couldn't parse|error: Error parsing|error: Unexpected '|error: Unsupported |\
+    error: Expected |needs to be updated|is not defined in|Failed to build|not supporting PEP 517|Build backend raised error|\
+    subprocess-exited-with-error|No matching distribution|Unable to find installation candidates|CandidateNotFound|\
+    DO NOT MATCH THE HASHES|not found in known hashes";
+
 /// A call of a program.
 pub struct Tool {
     pub command: Command,
     pub name: String,
     /// Time without output or CPU use after which the program is killed.
     pub idle_timeout: Millis,
-    /// uv exits with 1 if the project cannot be installed, and with 2 after an error of the network or the machine.
+    /// uv exits with 1 if the project cannot be installed, and with 2 after other errors.
     pub is_uv: bool,
 }
 
@@ -59,7 +68,30 @@ pub fn idle_timeout(env: &Variables) -> Result<Millis, SetupError> {
     parsed.map_err(|cause| SetupError::of_project(format!("{IDLE_VARIABLE}: {cause}")))
 }
 
+/// Whether a failed program's output reports an error of the network or the machine.
+pub fn is_workers_fault(output: &str) -> bool {
+    mentions(output, WORKER_FAULTS)
+}
+
+/// Whether `output`, whose lines may be wrapped, has one of the `phrases`, which `|` separates.
+pub fn mentions(output: &str, phrases: &str) -> bool {
+    let text = Vec::from_iter(output.split_whitespace()).join(" ");
+    phrases.split('|').any(|it| text.contains(it))
+}
+
 impl Tool {
+    pub fn copy(&self) -> Tool {
+        let mut command = Command::new(self.command.get_program());
+        let variables = self.command.get_envs().filter_map(|(name, it)| Some((name, it?)));
+        command.env_clear().envs(variables).args(self.command.get_args());
+        self.command.get_current_dir().into_iter().for_each(|it| _ = command.current_dir(it));
+        Tool { command, name: self.name.clone(), ..*self }
+    }
+
+    pub fn has_variable(&self, name: &str) -> bool {
+        self.command.get_envs().any(|it| it.0 == name && it.1.is_some())
+    }
+
     pub fn arg(self, arg: impl AsRef<OsStr>) -> Tool {
         self.args([arg])
     }
@@ -77,6 +109,11 @@ impl Tool {
     /// Like [`Self::run`], but shows nothing after a success.
     pub fn check(self) -> Result<(), SetupError> {
         self.finish(None).map(drop)
+    }
+
+    /// Like [`Self::run`], but returns the output instead of showing it.
+    pub fn output(self) -> Result<String, SetupError> {
+        self.finish(None)
     }
 
     /// Like [`Self::run`], but returns the standard output.
@@ -100,7 +137,8 @@ impl Tool {
             Some((_, Some(0))) => Ok(output),
             Some((_, Some(code))) => Err(SetupError {
                 message: format!("{name} failed"),
-                is_final: is_uv && code == 1,
+                is_final: (is_uv && code == 1 || mentions(&output, PROJECT_FAULTS))
+                    && !is_workers_fault(&output),
                 cuda_code: None,
                 output,
             }),
@@ -182,6 +220,6 @@ impl Output {
     }
 }
 
-fn show(bytes: &[u8]) {
+pub fn show(bytes: &[u8]) {
     let _ = io::stderr().write_all(bytes);
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::{build::Build, tool::Tool};
+use super::{build::Build, extensions, installer};
 use crate::shim::setup::command::SetupError;
 use drigs_client::spec::dependency_file;
 use drigs_core::model::DependencyFormat as Format;
@@ -51,13 +51,15 @@ pub fn sync(build: &Build<'_>, is_script: bool) -> Result<(), SetupError> {
     let sync = sync
         .args(build.only_wheels.then_some("--no-build"))
         .args((build.only_wheels && !is_script).then_some("--no-install-local"));
-    run_with_python(
-        build,
-        match is_script {
-            true => sync.args(["--active", "--script"]).arg(build.path()),
-            false => sync.arg("--project").arg(build.project_dir()).args(build.extras("--extra")),
-        },
-    )
+    let sync = match is_script {
+        true => sync.args(["--active", "--script"]).arg(build.path()),
+        false => sync.arg("--project").arg(build.project_dir()).args(build.extras("--extra")),
+    };
+    if !is_script && (build.has_local_packages() || build.is_on("UV_NO_BUILD_ISOLATION")) {
+        create_venv(build, true, None)?;
+        extensions::prepare(build, &[], Some(&sync))?;
+    }
+    installer::run(build, sync).map_err(|error| explain_python(build, error))
 }
 
 /// Creates an empty environment. Its Python is the first of these: the job's, that of `.python-version`, `supported`, and if
@@ -72,27 +74,27 @@ pub fn create_venv(
         || build.project_dir().ancestors().any(|it| it.join(".python-version").is_file());
     let venv = build.manager("venv").arg("--quiet").arg(build.venv());
     let venv = venv.args(supported.filter(|_| !is_chosen).map(|it| format!("--python={it}")));
-    run_with_python(
-        build,
-        if is_project {
-            venv.arg("--project").arg(build.project_dir())
-        } else {
-            venv.arg("--no-project")
-        },
-    )
+    let venv = if is_project {
+        venv.arg("--project").arg(build.project_dir())
+    } else {
+        venv.arg("--no-project")
+    };
+    venv.run().map_err(|error| explain_python(build, error))?;
+    build.restore_local_packages()?;
+    Ok(())
 }
 
-/// Runs a step that looks for Python. No other worker has a version that uv does not know.
-fn run_with_python(build: &Build<'_>, tool: Tool) -> Result<(), SetupError> {
+/// Explains the error of a step that looks for Python. No other worker has a version that uv does not know.
+fn explain_python(build: &Build<'_>, error: SetupError) -> SetupError {
     let is_unknown = |version: &str| {
         let mut list = build.manager("python list").args(["--no-config", version]);
         list.command.env_remove("UV_PYTHON_DOWNLOADS");
         !version.contains('/') && list.read().is_ok_and(|it| it.is_empty())
     };
-    tool.run().map_err(|error| match &build.wanted.python {
-        Some(version) if is_unknown(version) => {
-            SetupError::of_project(format!("there is no Python {version} on this worker or for download; give --python a version such as 3.12"))
-        }
+    match &build.wanted.python {
+        Some(version) if is_unknown(version) => SetupError::of_project(format!(
+            "there is no Python {version} on this worker or for download; give --python a version such as 3.12"
+        )),
         Some(_) | None => error,
-    })
+    }
 }

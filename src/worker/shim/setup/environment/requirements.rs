@@ -1,0 +1,112 @@
+//! Reads and writes [requirements files](https://pip.pypa.io/en/stable/reference/requirements-file-format/).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::{Path, PathBuf},
+};
+
+use super::{build::Build, installed};
+use crate::shim::setup::command::cannot;
+use drigs_client::spec::dependency_file;
+use drigs_core::model::Collect as _;
+
+/// Returns the lines of a file and of those that it includes, without comments and without the options of single requirements.
+/// Leaves out what cannot be read, which uv reports.
+pub fn read(file: &Path) -> Vec<String> {
+    let (mut lines, mut files, mut seen) = (Vec::new(), vec![file.to_owned()], BTreeSet::new());
+    while let Some(file) = files.pop() {
+        if !file.canonicalize().is_ok_and(|it| seen.insert(it)) {
+            continue;
+        }
+        let text = dependency_file::read(Path::new("."), &file.to_string_lossy()).ok().flatten();
+        for line in split(&text.unwrap_or_default()) {
+            match ["--requirement", "--constraint", "-r", "-c"]
+                .iter()
+                .find_map(|it| line.strip_prefix(it))
+            {
+                Some(name) => {
+                    files.push(file.with_file_name(name.trim_matches([' ', '=', '"', '\''])))
+                }
+                None => lines.push(line),
+            }
+        }
+    }
+    lines
+}
+
+/// Writes a file for one step of the build, and returns its path.
+pub fn write(build: &Build<'_>, name: &str, lines: &[String]) -> Result<PathBuf, String> {
+    let path = build.dir.join(name);
+    fs::write(&path, lines.join("\n")).map_err(|error| cannot("write to", &path, &error))?;
+    Ok(path)
+}
+
+/// Returns the normalized name of a requirement. An option, path or URL has none.
+pub fn name(line: &str) -> Option<String> {
+    let name = line.split([' ', '[', '(', '<', '>', '=', '!', '~', '@', ';']).next()?;
+    let is_name = name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+        && ![".whl", ".zip", ".gz", ".tgz", ".bz2"].iter().any(|it| name.ends_with(it));
+    is_name.then(|| name.to_lowercase().replace(['_', '.'], "-"))
+}
+
+/// Returns `NAME==VERSION` by name for each installed package, except those from a directory or repository.
+pub fn freeze(build: &Build<'_>) -> BTreeMap<String, String> {
+    let pin = |path: PathBuf| {
+        let (package, version) = path.file_stem()?.to_str()?.rsplit_once('-')?;
+        let (package, origin) =
+            (name(package)?, fs::read_to_string(path.join("direct_url.json")).ok());
+        // conda's packages record the directory in which they were built.
+        let is_release = origin.is_none_or(|it| it.contains("\"archive_info\""))
+            || fs::read(path.join("INSTALLER")).is_ok_and(|it| it.starts_with(b"conda"));
+        is_release.then(|| (package.clone(), format!("{package}=={version}")))
+    };
+    installed::packages(&build.python().with_file_name("..")).filter_map(pin).into_map()
+}
+
+fn split(text: &str) -> Vec<String> {
+    let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\t', " ");
+    let before = |line: &str, mark| line.split(mark).next().unwrap_or_default().trim().to_owned();
+    let text = Vec::from_iter(text.split(['\r', '\n']).map(|it| before(&format!(" {it}"), " #")));
+    let text = text.join("\n").replace("\\\n", " ");
+    let lines = text.lines().filter(|it| !it.is_empty());
+    lines.map(|it| if it.starts_with('-') { it.to_owned() } else { before(it, " --") }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_layout_of_a_file_does_not_change_its_pins() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("sub")).unwrap();
+        for include in ["-r sub/b", "-rsub/b", "--requirement=sub/b", "  -c\t'sub/b' # why"] {
+            for pin in ["a==1", "\u{feff}a==1\t# b", "# c \\\n a==1", "a==1 \\\n  --hash=sha256:0"]
+            {
+                for end in ["\n", "\r\n", "\r"] {
+                    let text =
+                        format!("{pin}\n\n-r ../a\n-r absent\n-f http://h/#x").replace('\n', end);
+                    fs::write(dir.path().join("a"), include).unwrap();
+                    fs::write(dir.path().join("sub/b"), &text).unwrap();
+                    assert_eq!(
+                        read(&dir.path().join("a")),
+                        ["a==1", "-f http://h/#x"],
+                        "{include} {text:?}"
+                    );
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn only_a_named_requirement_has_a_name() {
+        for line in ["A_b", "a.b[c]>=1", "a-b @ https://h/a.whl", "a-b;os_name=='nt'", "a-b (<2)"] {
+            assert_eq!(name(line).as_deref(), Some("a-b"), "{line}");
+        }
+        for line in ["", ".", ".[a]", "-e a", "lib/a", "git+https://h/a@1", "a-1.tar.gz"] {
+            assert_eq!(name(line), None, "{line}");
+        }
+    }
+}
