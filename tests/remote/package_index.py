@@ -1,4 +1,4 @@
-"""A Python package index and a conda channel with generated packages, for the real uv and pixi.
+"""A Python package index and a conda channel with generated packages, for the real package managers.
 
 The wheel `NAME` has the module `NAME`, whose `VERSION` is its version, and the program `NAME-prefix`, which prints its environment.
 The conda package `NAME` has the program `NAME`, which prints its version.
@@ -64,11 +64,12 @@ class PackageIndex(contextlib.ExitStack):
             name = name.lower().replace("_", "-").replace(".", "-")
             self._packages[path.name] = Package(name, version, LONG_AGO, path.read_bytes(), metadata)
 
-    def add_conda_package(self, name, version="1.0", published=LONG_AGO):
-        record = {"name": name, "version": version, "build": "0", "build_number": 0, "depends": [], "noarch": "generic", "subdir": "noarch"}
-        record["timestamp"] = int(published.timestamp() * 1000)
-        paths = {"paths_version": 1, "paths": [{"_path": f"bin/{name}", "path_type": "hardlink"}]}
-        files = {"info/index.json": json.dumps(record), "info/paths.json": json.dumps(paths), f"bin/{name}": f"#!/bin/sh\necho {version}\n"}
+    def add_conda_package(self, name, version="1.0", published=LONG_AGO, depends=(), more=None):
+        record = {"name": name, "version": version, "build": "0", "build_number": 0, "noarch": "generic", "subdir": "noarch"}
+        record |= {"depends": depends, "timestamp": int(published.timestamp() * 1000)}
+        files = {f"bin/{name}": f"#!/bin/sh\necho {version}\n", **(more or {})}
+        paths = {"paths_version": 1, "paths": [{"_path": it, "path_type": "hardlink", "size_in_bytes": len(files[it])} for it in files]}
+        files |= {"info/index.json": json.dumps(record), "info/paths.json": json.dumps(paths)}
         with tarfile.open(fileobj=(data := io.BytesIO()), mode="w:bz2") as archive:
             for path, text in files.items():
                 header = tarfile.TarInfo(path)

@@ -94,6 +94,7 @@ class ProjectTest(ClusterTest):
             tools = worker.env["DRIGS_TOOLS_DIR"] = str(worker.dir / "tools")
             # Other accounts may be unable to follow a link into the checkout.
             worker.shell(f"mkdir {tools}; cd {tools}; touch uv; mount --bind {tool('uv')} uv; ln -s {tool('pixi')} pixi")
+            worker.shell(f"ln -s {tool('micromamba')} {tools}/micromamba")
         if per_user:
             worker.shell(PRIVATE_FILES.format(worker.dir / "etc"))
         if not can_mount:

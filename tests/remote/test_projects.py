@@ -298,7 +298,7 @@ class Environments(ProjectTest):
         self.assertIn("cannot build the environment from requirements.txt", self.start_failure(missing))
         self.assertIn("absent was not found", self.logs(missing))
         self.assertIn("cannot build the environment from environment.yml", self.start_failure(conda))
-        self.assertIn("No candidates were found for absent", self.logs(conda))
+        self.assertRegex(self.logs(conda), "absent .*does not exist")
         self.index.add_wheel("absent")
         self.index.is_up = False
         self.addCleanup(setattr, self.index, "is_up", True)
