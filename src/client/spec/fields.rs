@@ -439,7 +439,7 @@ job_fields! {
     }
 
     struct ProjectDraft in |draft| &mut draft.project => {
-        /// Build the environment that the job's files describe, with uv or pixi, and run the job in it.
+        /// Build the environment that the job's files describe, and run the job in it.
         enabled: Option<bool> => named("project")
             .node_key("project", Kind::Bool, Node::boolean)
             .write_some(|spec| spec.project().environment.as_ref().map(|_| json!(true)))

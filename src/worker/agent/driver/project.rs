@@ -67,9 +67,10 @@ pub fn plan(
     let setup = (project.needs_setup() || in_apptainer).then(|| Setup {
         datasets: local,
         cuda: None,
+        driver: None,
         dir: dir.path().join(ENV_DIR),
         environment: project.environment.clone(),
-        programs: programs::all().map(|(it, path)| (it.program().to_owned(), path)).into_map(),
+        programs: programs::all().map(|(it, path)| (it.to_owned(), path)).into_map(),
         command: project.setup.clone(),
         git: project.git.clone().filter(|it| {
             it.history.is_some() && project.environment.is_some() && spec.working_dir.is_none()

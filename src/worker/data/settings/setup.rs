@@ -46,6 +46,9 @@ pub struct Setup {
     pub git: Option<GitState>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cuda: Option<CudaTarget>,
+    /// The CUDA version of the worker's driver, also for a job without GPUs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub driver: Option<CudaVersion>,
 }
 
 /// What the CUDA packages of an environment must be able to use.
