@@ -35,10 +35,11 @@ class PackageIndex(contextlib.ExitStack):
         #: While this is false, connections are closed without a response.
         self.is_up = True
 
-    def add_wheel(self, name, version="1.0", published=LONG_AGO, size=0, more=None):
+    def add_wheel(self, name, version="1.0", published=LONG_AGO, size=0, more=None, requires=()):
         """`size` is the number of bytes of a data file in the wheel. `more` has further files by path."""
         module = name.replace("-", "_")
         info, metadata = f"{module}-{version}.dist-info", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
+        metadata += "".join(f"Requires-Dist: {it}\n" for it in requires)
         files = {
             f"{module}/__init__.py": f"VERSION = {version!r}\n",
             f"{module}/data": bytes(size),
@@ -117,7 +118,7 @@ class PackageIndex(contextlib.ExitStack):
         """Returns a wheel's entry in the JSON form of the simple API (PEP 691 and PEP 700)."""
         package = self._packages[file]
         link = {"filename": file, "url": f"{self.url}/files/{file}", "hashes": digest(package), "size": len(package.data)}
-        return {**link, "core-metadata": True, "upload-time": package.published.strftime("%Y-%m-%dT%H:%M:%S.%fZ")}
+        return {**link, "core-metadata": True, "upload-time": package.published and package.published.strftime("%Y-%m-%dT%H:%M:%S.%fZ")}
 
 
 class Handler(BaseHTTPRequestHandler):

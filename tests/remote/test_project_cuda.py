@@ -78,3 +78,9 @@ class CudaPackages(ProjectTest):
         self.start_failure(self.submit("5090:1"))
         self.require_torch("4", None, b"")
         self.assertEqual(self.card("5090:1"), "5090")
+
+    def test_only_a_gpu_job_is_warned_of_a_framework_without_cuda(self):
+        self.require_torch("5", None, b"")
+        for args, is_warned in ([1], True), ([0], False), ([1, "--min-cuda", "none"], False):
+            self.finish(job := self.submit(*args))
+            self.assertEqual("torch 5 can use only the CPU" in self.logs(job), is_warned, args)

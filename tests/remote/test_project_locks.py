@@ -1,5 +1,7 @@
 """A project with a lock gets what its own tool installs. The real tools write the locks."""
 
+import re
+
 from project_helpers import RealToolsTest, backend, pyproject, sh
 
 
@@ -54,6 +56,29 @@ class Locks(RealToolsTest):
     def test_pdm(self):
         self.check("pdm", "pdm.lock", "pyproject.toml", self.pdm_project("pdm"), "tool", "run", "pdm[locked]", "lock", "-G", "gpu")
         self.assertRegex(self.cluster.error("submit", "--extra", "gpus", "--", "true"), "no extra `gpus`.*pdm lock -G :all")
+
+    def test_a_pdm_lock_with_an_older_hash_keeps_its_versions(self):
+        """pdm-project/pdm#1916 and #841: PDM computed another hash of the same file."""
+        self.index.add_wheel("oldbase")
+        self.write({"pyproject.toml": self.pdm_project("old")})
+        self.by_hand("tool", "run", "pdm[locked]", "lock")
+        self.index.add_wheel("oldbase", "2.0")
+        self.write({"pdm.lock": re.sub(r'(content_hash = "sha256:)\w+', r"\g<1>0", (self.dir / "pdm.lock").read_text())})
+        self.assertEqual(self.versions("app oldbase"), "own 1.0")
+        # pdm-project/pdm#3199: an old lock passed the check whatever had changed.
+        self.write({"pyproject.toml": self.pdm_project("old").replace("oldbase", "oldbase>1")})
+        self.assert_fails_once("needs oldbase==2.0, so the lock is out of date")
+
+    def test_a_poetry_project_needs_neither_a_package_nor_a_backend(self):
+        text = "[tool.poetry]\nname = 'paper'\nversion = '1'\ndependencies.python = '^3.8'\n"
+        self.write({"pyproject.toml": text + backend("poetry.core.masonry.api", "poetry-core")})
+        self.by_hand("tool", "run", "poetry", "lock")
+        for _ in range(2):
+            self.assertEqual(self.versions("app"), "-")
+            self.assertIn("without the project's own package", self.logs(self.job))
+        self.assertNotRegex(self.logs(self.job), "Installing dependencies|Building")
+        self.write({"pyproject.toml": text.replace("paper", "app")})
+        self.assertEqual(self.versions("app"), "own")
 
     def test_pylock(self):
         command = ["tool", "run", "--from", "pdm[locked]", "env", "PDM_LOCK_FORMAT=pylock", "pdm", "lock", "-G", "gpu"]

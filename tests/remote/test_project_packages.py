@@ -174,6 +174,16 @@ class Packages(RealToolsTest):
         script = "git reset -q --hard; git checkout -q . || :; cat $VIRTUAL_ENV/lib/*/*/app/*.yaml src/app/*.yaml"
         self.assertEqual(self.got(self.submit(*sh(script))), ["data", "data"])
 
+    def test_a_submodule_has_its_own_commit_and_tags(self):
+        self.write({"requirements.txt": "", "lib/a b/setup.py": ""})
+        self.git("cd lib/a*; g init -q; g add .; g commit -qm a; g tag v1; g commit -qm b --allow-empty")
+        self.commit()
+        script = "for it in . lib/a*; do echo got $(git -C \"$it\" describe --tags --always --dirty); done"
+        jobs = [self.submit("--artifacts", ".", *sh(script)) for _ in range(2)]
+        for job in *jobs, self.client.submit(["sh", "-c", script], project=True):
+            self.assertEqual(self.got(job), self.git(script).split()[1::2])
+        self.assertFalse([it for it in self.client.artifacts(jobs[0]) if ".git" in it.path])
+
     def test_git_answers_as_in_the_submitters_repository(self):
         seed = int(os.environ.get("DRIGS_TEST_SEED", 1))
         rng, commit = random.Random(seed), "g commit -qm {0} --allow-empty"
@@ -186,7 +196,7 @@ class Packages(RealToolsTest):
             history = [rng.choice(steps).format(it) for it in range(rng.randrange(14))] + [rng.choice([":", "touch new", "echo >>a"])]
             with self.subTest(seed=seed, history=history):
                 self.new_directory()
-                self.write({"pyproject.toml": "", "requirements.txt": "", "a": ""})
+                self.write({"requirements.txt": "", "a": ""})
                 self.commit()
                 self.git("; ".join(history))
                 job = self.submit(*sh(script)) if case % 2 else self.client.submit(["sh", "-c", script], project=True)

@@ -71,8 +71,10 @@ pub fn open(dir: &AttemptDir, launch: &Launch) -> io::Result<Vec<File>> {
 /// Removes what the setup has added outside the environment of an attempt that has ended.
 pub fn close(launch: &Launch) {
     launch.setup.iter().for_each(|it| alias::remove(&it.dir));
-    if launch.setup.as_ref().is_some_and(|it| it.git.is_some()) && launch.runs_in_its_files() {
-        environment::repository::remove(launch.working_dir.as_ref());
+    if let Some(git) = launch.setup.as_ref().and_then(|it| it.git.as_ref())
+        && launch.runs_in_its_files()
+    {
+        environment::repository::remove(launch.working_dir.as_ref(), git);
     }
 }
 

@@ -8,14 +8,18 @@ mod conda;
 mod conda_pip;
 mod conda_programs;
 pub mod cuda;
+mod extensions;
 mod fatbin;
 mod hints;
 mod installed;
+mod installer;
 mod lock_tools;
+mod memo;
 mod micromamba;
 mod pip;
 mod pixi;
 pub mod repository;
+mod requirements;
 mod tool;
 mod uv;
 
@@ -146,6 +150,7 @@ fn build_from(
     }
     // Without the mark, later builds merely take turns.
     first_build.iter().for_each(|mut lock| _ = lock.write_all(b"built"));
+    installer::finish(&mut build);
     Ok(build.added)
 }
 

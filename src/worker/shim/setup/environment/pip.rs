@@ -261,7 +261,8 @@ fn install_editable(
     Ok(())
 }
 
-fn skip(what: &str, error: &SetupError, hint: &str) {
+/// Warns that an optional step has failed.
+pub fn skip(what: &str, error: &SetupError, hint: &str) {
     let lines = Vec::from_iter(error.output.lines().filter(|it| !it.trim().is_empty()));
     let last = lines[lines.len().saturating_sub(SKIPPED_LINES)..]
         .iter()

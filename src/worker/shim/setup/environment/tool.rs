@@ -31,17 +31,28 @@ const IDLE_NOTICE: Millis = Millis::from_secs(30);
 const MIN_CPU_TIME: Millis = Millis(100);
 /// More output than this is shown without waiting for the end.
 const MAX_HELD: usize = 1 << 20;
-const PROGRESS: [&str; 6] =
-    ["Resolved ", "Downloading ", "Downloaded ", "Building ", "Built ", "- Installing "];
+const PROGRESS: [&str; 7] = [
+    "Resolved ",
+    "Downloading ",
+    "Downloaded ",
+    "Building ",
+    "Built ",
+    "- Installing ",
+    "Collecting ",
+];
 
 /// What the tools write after an error of the network or the machine, which other errors often follow.
 const WORKER_FAULTS: &str = "No space left on device|Disk quota exceeded|error sending request|attempts to connect|ConnectError|\
-    Max retries exceeded|Retrying (Retry|operation timed out|Read timed out";
+    Max retries exceeded|after connection broken|operation timed out|Read timed out|Could not resolve host|Download error|\
+    missing on the system";
 /// What the tools write about a fault that every worker would find.
 const PROJECT_FAULTS: &str = "error: Failed to parse|error: Couldn't parse|error: Error parsing|error: Unexpected '|error: Unsupported |\
     error: Expected |needs to be updated|is not defined in|Failed to build|not supporting PEP 517|Build backend raised error|\
     subprocess-exited-with-error|No matching distribution|Unable to find installation candidates|CandidateNotFound|\
-    DO NOT MATCH THE HASHES|not found in known hashes";
+    DO NOT MATCH THE HASHES|not found in known hashes|Could not solve for environment specs|Error parsing MatchSpec|status: 404|\
+    status: 401|Bad conversion|ResolutionImpossible|Command errored out|Invalid requirement|Could not open requirements file|\
+    not a valid editable requirement|does not appear to be a Python project|is not installable. Neither|\
+    requires a different Python|Cannot uninstall|No such file or directory: '";
 
 /// A call of a program.
 pub struct Tool {
