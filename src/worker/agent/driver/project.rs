@@ -67,6 +67,7 @@ pub fn plan(
     let setup = (project.needs_setup() || in_apptainer).then(|| Setup {
         datasets: local,
         cuda: None,
+        gpu_models: Vec::new(),
         driver: None,
         dir: dir.path().join(ENV_DIR),
         environment: project.environment.clone(),

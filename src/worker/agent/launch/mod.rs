@@ -200,6 +200,7 @@ impl LaunchBuilder {
                 min_cuda: spec.project().min_cuda,
             };
             setup.driver = driver;
+            setup.gpu_models = target.gpus.iter().map(|it| it.model.to_string()).collect();
             setup.cuda = Some(target)
                 .filter(|it| !it.gpus.is_empty() && it.min_cuda != Some(CudaVersion::NONE));
         }

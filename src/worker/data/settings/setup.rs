@@ -46,6 +46,8 @@ pub struct Setup {
     pub git: Option<GitState>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cuda: Option<CudaTarget>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gpu_models: Vec<String>,
     /// The CUDA version of the worker's driver, also for a job without GPUs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub driver: Option<CudaVersion>,

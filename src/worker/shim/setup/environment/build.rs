@@ -1,6 +1,7 @@
 //! The state that the steps of one build share.
 
 use std::{
+    cell::Cell,
     ffi::OsStr,
     path::{Path, PathBuf},
     process::Command,
@@ -11,6 +12,7 @@ use crate::data::settings::setup::Setup;
 use drigs_core::model::{Environment, Millis, submit_context::Variables};
 
 /// The build of one environment. Relative paths are in the job's working directory, which is the current one.
+#[derive(Clone)]
 pub struct Build<'a> {
     pub setup: &'a Setup,
     pub wanted: &'a Environment,
@@ -26,7 +28,12 @@ pub struct Build<'a> {
     pub idle_timeout: Millis,
     /// The package manager.
     pub program: &'a Path,
+    /// [`Setup::dir`], through its alias.
     pub dir: &'a Path,
+    /// The directory of the earlier build that this one reuses.
+    pub saved: Option<PathBuf>,
+    /// Whether an optional part has failed, which a later build should try again.
+    pub is_partial: Cell<bool>,
     pub cache: &'a Path,
     pub job_env: &'a Variables,
     /// The variables that the build and the job get in addition.
@@ -64,8 +71,12 @@ impl Build<'_> {
         self.dir.join("venv")
     }
 
+    pub fn prefix(&self) -> PathBuf {
+        self.added.get("CONDA_PREFIX").map_or_else(|| self.venv(), PathBuf::from)
+    }
+
     pub fn python(&self) -> PathBuf {
-        self.added.get("CONDA_PREFIX").map_or_else(|| self.venv(), PathBuf::from).join("bin/python")
+        self.prefix().join("bin/python")
     }
 
     /// Returns `FLAG=NAME` for each extra.

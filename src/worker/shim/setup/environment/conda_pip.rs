@@ -41,6 +41,7 @@ pub fn install(build: &Build<'_>, lines: &[String]) -> Result<(), SetupError> {
     let dir = package.and_then(|it| Path::new(".").join(it).parent()?.canonicalize().ok());
     let dir = dir.filter(|it| build.python().exists() && installed::from_dir(build, it).is_none());
     if let Some(Err(error)) = dir.map(|it| install_own_package(build, &it)) {
+        build.is_partial.set(true);
         skip("the project's own package", &error, "");
     }
     Ok(())
@@ -69,6 +70,7 @@ fn install_own_package(build: &Build<'_>, dir: &Path) -> Result<(), SetupError> 
     for own in list(build)?.iter().filter(|it| before.iter().all(|old| old.name != it.name)) {
         let pin = format!("{}==={}", own.name, own.version);
         if let Err(error) = run_with_cutoff(build, &|| install().arg(&pin)) {
+            build.is_partial.set(true);
             skip("the other dependencies of the project's own package", &error, "");
         }
     }

@@ -1,9 +1,10 @@
 //! Builds an attempt's environment: from a lock what its own tool would install, and otherwise what pip would.
 //!
 //! Each attempt has its own, because a project is installed into it as a link to the attempt's files. The packages are hard links
-//! into the user's cache, which [`overlay`](super::overlay) protects.
+//! into the user's cache, which [`overlay`](super::overlay) protects. [`bytecode`] and [`reuse`] keep the rest for later jobs.
 
 mod build;
+mod bytecode;
 mod conda;
 mod conda_pip;
 mod conda_programs;
@@ -20,6 +21,7 @@ mod pip;
 mod pixi;
 pub mod repository;
 mod requirements;
+mod reuse;
 mod tool;
 mod uv;
 
@@ -30,6 +32,7 @@ use std::{
 };
 
 use self::build::Build;
+use super::alias;
 use super::command::{SetupError, cannot, notice};
 use crate::data::attempt_dir::Launch;
 use crate::data::{cache, settings::setup::Setup};
@@ -101,6 +104,9 @@ fn build_from(
     let cache = launch.dirs.as_ref().and_then(|it| it.cache.as_ref());
     let cache =
         cache.ok_or_else(|| String::from("the job has no owner; upgrade the controllers"))?.path();
+    let key = key(file, wanted)?;
+    let unwritable = |error| cannot("write to", &setup.dir, &error);
+    let dir = alias::create(&setup.dir, cache, &key).map_err(unwritable)?;
     let mut build = Build {
         setup,
         wanted,
@@ -108,10 +114,12 @@ fn build_from(
         is_locked: dependency_file::lock_of(here, file).is_some(),
         only_wheels,
         cutoff: wanted.resolve_at.map(|at| rfc3339(at.0)),
-        key: key(file, wanted)?,
+        key,
         idle_timeout: tool::idle_timeout(&launch.env)?,
         program,
-        dir: &setup.dir,
+        dir: &dir,
+        saved: None,
+        is_partial: false.into(),
         cache,
         job_env: &launch.env,
         added: Variables::new(),
@@ -124,34 +132,55 @@ fn build_from(
     if manager == PackageManager::Uv {
         uv::activate(&mut build)?;
     }
-    match format {
-        None => pip::create_venv(&build, false)?,
-        Some(Format::Script) => uv::sync(&build, true)?,
-        Some(Format::UvProject) if build.is_locked || Manifest::read(here, file)?.is_uv_root() => {
-            uv::sync(&build, false)?
-        }
-        Some(Format::UvProject | Format::Setuptools) => pip::install_package(&build)?,
-        Some(Format::Requirements) => pip::install_requirements(&mut build)?,
-        Some(Format::Pylock) => lock_tools::install_pylock(&build)?,
-        Some(Format::ToolLock(tool)) => lock_tools::install(&mut build, tool)?,
-        Some(Format::PixiLock) => pixi::install_lock(&mut build)?,
-        Some(Format::CondaEnvironment) => match conda_programs::micromamba(&build) {
-            Ok(_) => {
-                conda::create(&mut build)?;
-                conda::activate(&mut build)?
-            }
-            Err(missing) => pixi::install_conda_file(&mut build, &missing)?,
-        },
+    let is_conda =
+        format == Some(Format::CondaEnvironment) && conda_programs::micromamba(&build).is_ok();
+    let may_reuse = (is_conda || manager == PackageManager::Uv) && launch.runs_in_its_files();
+    match may_reuse && !only_wheels && format != Some(Format::Script) {
+        true => reuse::install(&mut build, is_conda, &|build| install(build, format))?,
+        false => install(&mut build, format)?,
     }
     if !wanted.with.is_empty() {
         build.program = find(PackageManager::Uv.program())?;
         uv::configure(&mut build);
         pip::install_additional(&build)?;
     }
+    bytecode::install(&build.prefix(), cache).map_err(unwritable)?;
+    // PyTorch compares only the times of an extension's sources, so it would not notice that a setup command has patched them.
+    let job =
+        setup.command.as_ref().map_or(String::new(), |_| format!("-{}", launch.attempt.task.job));
+    let extensions = cache.join(format!("torch-extensions/{}{job}", build.key));
+    build.set_default("TORCH_EXTENSIONS_DIR", extensions.display());
     // Without the mark, later builds merely take turns.
     first_build.iter().for_each(|mut lock| _ = lock.write_all(b"built"));
     installer::finish(&mut build);
     Ok(build.added)
+}
+
+fn install(build: &mut Build<'_>, format: Option<Format>) -> Result<(), SetupError> {
+    match format {
+        None => pip::create_venv(build, false)?,
+        Some(Format::Script) => uv::sync(build, true)?,
+        Some(Format::UvProject)
+            if build.is_locked || Manifest::read(Path::new("."), build.file)?.is_uv_root() =>
+        {
+            uv::sync(build, false)?
+        }
+        Some(Format::UvProject | Format::Setuptools) => pip::install_package(build)?,
+        Some(Format::Requirements) => pip::install_requirements(build)?,
+        Some(Format::Pylock) => lock_tools::install_pylock(build)?,
+        Some(Format::ToolLock(tool)) => lock_tools::install(build, tool)?,
+        Some(Format::PixiLock) => pixi::install_lock(build)?,
+        Some(Format::CondaEnvironment) => match conda_programs::micromamba(build) {
+            Ok(_) => {
+                if build.saved.is_none() {
+                    conda::create(build)?;
+                }
+                conda::activate(build)?
+            }
+            Err(missing) => pixi::install_conda_file(build, &missing)?,
+        },
+    }
+    Ok(())
 }
 
 /// Returns the value of [`Build::key`].

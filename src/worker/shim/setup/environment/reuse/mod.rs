@@ -92,7 +92,9 @@ pub fn install(
     }
     let watch = Watch::start(&store.git);
     install(build)?;
-    if let Err(error) = watch.and_then(|it| store.save(build, &it)) {
+    if !build.is_partial.get()
+        && let Err(error) = watch.and_then(|it| store.save(build, &it))
+    {
         notice(&format!(
             "warning: later jobs repeat this build, because it cannot be saved: {error}"
         ));
@@ -161,7 +163,12 @@ impl Store {
             return Ok(false);
         };
         if !self.is_conda && record.context.is_none() {
-            return install(build).map(|()| true);
+            install(build)?;
+            // The project's own package is optional, and may have failed then.
+            if installed::from_dirs(&self.prefix).next().is_some() {
+                discard(&dir);
+            }
+            return Ok(true);
         }
         let (before, files) = (build.clone(), children(build.dir));
         build.saved = Some(dir.clone());
