@@ -62,7 +62,7 @@ pub fn freeze(build: &Build<'_>) -> BTreeMap<String, String> {
             || fs::read(path.join("INSTALLER")).is_ok_and(|it| it.starts_with(b"conda"));
         is_release.then(|| (package.clone(), format!("{package}=={version}")))
     };
-    installed::packages(&build.python().with_file_name("..")).filter_map(pin).into_map()
+    installed::packages(&build.prefix()).filter_map(pin).into_map()
 }
 
 fn split(text: &str) -> Vec<String> {
