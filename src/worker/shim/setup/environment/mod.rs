@@ -132,12 +132,14 @@ fn build_from(
     if manager == PackageManager::Uv {
         uv::activate(&mut build)?;
     }
-    let is_conda =
-        format == Some(Format::CondaEnvironment) && conda_programs::micromamba(&build).is_ok();
+    let is_conda = format == Some(Format::CondaEnvironment);
     let may_reuse = (is_conda || manager == PackageManager::Uv) && launch.runs_in_its_files();
-    match may_reuse && !only_wheels && format != Some(Format::Script) {
-        true => reuse::install(&mut build, is_conda, &|build| install(build, format))?,
-        false => install(&mut build, format)?,
+    match is_conda.then(|| conda_programs::micromamba(&build)).and_then(Result::err) {
+        Some(missing) => pixi::install_conda_file(&mut build, &missing)?,
+        None if may_reuse && !only_wheels && format != Some(Format::Script) => {
+            reuse::install(&mut build, is_conda, &|build| install(build, format))?
+        }
+        None => install(&mut build, format)?,
     }
     if !wanted.with.is_empty() {
         build.program = find(PackageManager::Uv.program())?;
@@ -170,15 +172,12 @@ fn install(build: &mut Build<'_>, format: Option<Format>) -> Result<(), SetupErr
         Some(Format::Pylock) => lock_tools::install_pylock(build)?,
         Some(Format::ToolLock(tool)) => lock_tools::install(build, tool)?,
         Some(Format::PixiLock) => pixi::install_lock(build)?,
-        Some(Format::CondaEnvironment) => match conda_programs::micromamba(build) {
-            Ok(_) => {
-                if build.saved.is_none() {
-                    conda::create(build)?;
-                }
-                conda::activate(build)?
+        Some(Format::CondaEnvironment) => {
+            if build.saved.is_none() {
+                conda::create(build)?;
             }
-            Err(missing) => pixi::install_conda_file(build, &missing)?,
-        },
+            conda::activate(build)?
+        }
     }
     Ok(())
 }
