@@ -1,14 +1,13 @@
 #!/usr/bin/env python3
-"""Measures what a warm project environment and a cached dataset add to a job's start.
+"""Measures what a cached dataset adds to a job's start.
 
-Needs root, uv, access to PyPI, and space for the dataset and two copies of the packages in $TMPDIR. DRIGS_BIN names the program.
+Needs root, and space for the dataset in $TMPDIR. DRIGS_BIN names the program.
 Exits with 1 if a result misses its target.
 """
 
 from __future__ import annotations
 
 import argparse
-import shutil
 import statistics
 import subprocess
 import sys
@@ -21,7 +20,6 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/support"))
 from drigs_testing import DRIGS, Lab, wait_for
 
 MB = 1_000_000
-MAX_PROJECT_SECONDS = 1.0
 MAX_DATASET_SECONDS = 0.2
 #: A job's own records take some space.
 MAX_GROWTH = MB
@@ -55,25 +53,6 @@ def compare(title: str, runs: int, base: Callable[[], float], other: Callable[[]
     return float(second - first)
 
 
-def project(lab: Lab, client: Path, packages: list[str], runs: int) -> bool:
-    source = client / "source"
-    source.mkdir()
-    (source / "pyproject.toml").write_text(f"[project]\nname = 'a'\nversion = '1'\ndependencies = {packages}\n")
-    (source / "train.py").write_text("print('ready')\n")
-    lab.run("uv", "lock", cwd=source, timeout=TIMEOUT)
-
-    def in_clone(*command: object) -> Callable[[], float]:
-        def run() -> float:
-            with tempfile.TemporaryDirectory(dir=client) as clone:
-                shutil.copytree(source, clone, dirs_exist_ok=True)
-                return first_line(lab, *command, "python", "train.py", cwd=Path(clone))
-
-        return run
-
-    by_hand, as_job = in_clone("uv", "run"), in_clone(DRIGS, "run", *ON_WORKER, "--project", "--")
-    return compare("`uv run` and `drigs run --project`", runs, by_hand, as_job) <= MAX_PROJECT_SECONDS
-
-
 def dataset(lab: Lab, client: Path, data: Path, megabytes: int, runs: int) -> bool:
     lab.drigs("dataset", "create", "large", "--command", f"head -c {megabytes * MB} /dev/zero | split -b {MB} -a 6")
 
@@ -95,7 +74,6 @@ def dataset(lab: Lab, client: Path, data: Path, megabytes: int, runs: int) -> bo
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
-    parser.add_argument("--packages", nargs="+", default=["torch", "numpy"], help="the project's dependencies")
     parser.add_argument("--dataset-mb", type=int, default=5000, help="size of the dataset")
     parser.add_argument("--runs", type=int, default=7, help="number of measured rounds")
     args = parser.parse_args()
@@ -105,8 +83,7 @@ def main() -> int:
         client, data = Path(root, "client"), Path(root, "worker")
         client.mkdir()
         add_worker(lab, client, data)
-        results = [dataset(lab, client, data, args.dataset_mb, args.runs), project(lab, client, args.packages, args.runs)]
-    return 0 if all(results) else 1
+        return 0 if dataset(lab, client, data, args.dataset_mb, args.runs) else 1
 
 
 if __name__ == "__main__":

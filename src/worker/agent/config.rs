@@ -109,7 +109,7 @@ pub struct WorkerArgs {
     /// Maximum size of the cache of downloaded job files and inputs
     #[arg(long, env = "DRIGS_CACHE_SIZE", default_value = "10G", value_name = "SIZE", help_heading = OUTPUT)]
     pub cache_size: String,
-    /// Size beyond which a user's cache of packages and container downloads is emptied, once the user has no job that uses it
+    /// Size beyond which each of a user's caches, of downloads and of compilers, is emptied, once the user has no job that uses it
     #[arg(long, env = "DRIGS_USER_CACHE_SIZE", default_value = "50G", value_name = "SIZE", help_heading = OUTPUT)]
     pub user_cache_size: String,
     /// Total size of datasets beyond which the least recently used are evicted

@@ -1,0 +1,103 @@
+#!/usr/bin/env python3
+"""Measures the time from a GPU's allocation to the end of the first training step, beside a run by hand in a warm environment.
+
+Needs root, uv, g++, access to PyPI, and 6 GB in $TMPDIR for each program and for the runs by hand. DRIGS_BIN names the program.
+Exits with 1 if a result misses its target.
+"""
+
+import argparse
+import contextlib
+import os
+import re
+import shutil
+import statistics
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from datetime import datetime
+from functools import partial
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/support"))
+from drigs_testing import DRIGS, Lab
+
+PACKAGES = {"sklearn": "scikit-learn", "jax": "jax", "transformers": "torch transformers", "compile": "torch transformers", "sweep": "torch numpy"}
+TASKS, TASK_SECONDS = 24, 20
+TIMEOUT = 3600
+#: A task's start, the start and the end of its training loop, and its end.
+Times = tuple[float, ...]
+
+
+def by_hand(project: Path, command: str, tasks: int, gpus: int) -> list[Times]:
+    """Runs one shell loop for each GPU."""
+    script = f"for _ in $(seq $0); do echo $(date +%s.%N; .venv/bin/{command}; date +%s.%N); done"
+    counts = [len(range(gpu, tasks, gpus)) for gpu in range(gpus)]
+    loops = [subprocess.Popen(["sh", "-c", script, str(it)], cwd=project, stdout=subprocess.PIPE, text=True) for it in counts if it]
+    found = [it for loop in loops for it in re.findall(r"(\S+) loop (\S+) (\S+) (\S+)", loop.communicate()[0])]
+    assert len(found) == tasks, "a run by hand has failed"
+    return [tuple(map(float, it)) for it in found]
+
+
+def as_job(lab: Lab, project: Path, command: str, tasks: int) -> list[Times]:
+    job = lab.submit("--project", "-G", 1, "--array", f"0-{tasks - 1}", "--", *command.split(), cwd=project)
+    lab.drigs("wait", job, timeout=TIMEOUT, check=False)
+    times: list[Times] = []
+    for task in (f"{job}.{index}" for index in range(tasks)):
+        record, output = lab.json("inspect", task), lab.drigs("logs", task).stdout
+        start, end = (datetime.fromisoformat(record[it]).timestamp() for it in ("placed_at", "ended_at"))
+        loop = re.search(r"loop (\S+) (\S+)", output)
+        assert loop, output
+        times.append((start, float(loop[1]), float(loop[2]), end))
+    return times
+
+
+def measure(work: str, project: Path, labs: dict[str, Lab], runs: int, gpus: int) -> bool:
+    project.mkdir(exist_ok=True)
+    shutil.copy(Path(__file__).with_name("training.py"), project)
+    (project / "requirements.txt").write_text(PACKAGES[work].replace(" ", "\n"))
+    subprocess.run("uv venv -q --allow-existing && uv pip install -q -p .venv -r requirements.txt", shell=True, cwd=project, check=True)
+    ways: dict[str, Callable[[str, int], list[Times]]] = {"by hand": partial(by_hand, project, gpus=gpus)}
+    ways |= {name: partial(as_job, lab, project) for name, lab in labs.items()}
+    kind, tasks, length = ("torch", TASKS, TASK_SECONDS) if work == "sweep" else (work, 1, 0)
+    for run in ways.values():
+        run(f"python training.py {kind} 0", 1)
+    os.sync()
+    seconds: dict[str, list[float]] = {name: [] for name in ways}
+    for number in range(runs):
+        for name in (it for it in ways if it != "baseline" or number == 0):
+            times = ways[name](f"python training.py {kind} {length}", tasks)
+            seconds[name].append(statistics.mean(first - start + (end - last if length else 0) for start, first, last, end in times))
+    medians = {name: statistics.median(it) for name, it in seconds.items()}
+    limit = 1.15 * medians["by hand"] if work == "sweep" else 1.1 * medians["by hand"] + 0.5
+    for name, median in medians.items():
+        print(f"{work}, {name}: {median:.2f} s, ratio {median / medians['by hand']:.2f}; runs", *(f"{it:.2f}" for it in seconds[name]))
+    print(f"{work}, limit: {limit:.2f} s", flush=True)
+    return medians["DRIGS"] <= limit
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
+    parser.add_argument("--work", nargs="+", choices=PACKAGES, default=list(PACKAGES), help="what to measure")
+    parser.add_argument("--runs", type=int, default=5, help="number of alternating rounds, after one that fills the caches")
+    parser.add_argument("--gpus", type=int, default=8, help="number of simulated GPUs, and of shell loops")
+    parser.add_argument("--baseline", type=Path, help="another release's program, which takes part in the first round")
+    parser.add_argument("--dir", type=Path, help="a directory that keeps the labs and the environments for the next run")
+    args = parser.parse_args()
+    if min(args.runs, args.gpus) < 1:
+        parser.error("--runs and --gpus must be at least 1")
+    with contextlib.ExitStack() as stack:
+        root = (args.dir or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="drigs-bench-")))).resolve()
+        root.mkdir(exist_ok=True)
+        os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+        # A job with one CPU gets the same.
+        os.environ["OMP_NUM_THREADS"] = "1"
+        flags = ["--controllers", "1", "--workers", "1", "--cpus", args.gpus, "--gpus", f"simulated:{args.gpus}xH100"]
+        programs = {"DRIGS": DRIGS} | ({"baseline": args.baseline} if args.baseline else {})
+        labs = {name: stack.enter_context(Lab(*flags, program=it, directory=root / name)) for name, it in programs.items()}
+        results = [measure(it, root / PACKAGES[it].replace(" ", "-"), labs, args.runs, args.gpus) for it in args.work]
+    return 0 if all(results) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
