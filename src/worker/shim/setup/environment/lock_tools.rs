@@ -201,7 +201,7 @@ fn try_own_package(build: &Build<'_>, tool: LockTool, program: &Path, manifest: 
                 || text(&["build-system", "build-backend"]) != Some("poetry.core.masonry.api") =>
         {
             let install = call(build, program, "install").args(["--no-interaction", "--only-root"]);
-            install.run().unwrap_or_else(|error| pip::skip_own_package(&error));
+            install.run().unwrap_or_else(|error| pip::skip_own_package(build, &error));
         }
         LockTool::Pdm
             if is_off(&["tool", "pdm", "distribution"])

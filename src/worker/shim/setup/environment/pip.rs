@@ -147,7 +147,7 @@ pub fn try_own_package(build: &Build<'_>, with_dependencies: bool) {
         match install_own_package(build, &dir, with_dependencies) {
             Ok(()) => return,
             Err(error) if mentions(&error.output, NO_PACKAGE) => no_package.set(b""),
-            Err(error) => return skip_own_package(&error),
+            Err(error) => return skip_own_package(build, &error),
         }
     }
     notice(
@@ -155,7 +155,8 @@ pub fn try_own_package(build: &Build<'_>, with_dependencies: bool) {
     );
 }
 
-pub fn skip_own_package(error: &SetupError) {
+pub fn skip_own_package(build: &Build<'_>, error: &SetupError) {
+    build.is_partial.set(!error.is_final);
     let hint = hints::find(&error.output, "").map(|it| format!(": {it}")).unwrap_or_default();
     skip("the project's own package", error, &hint);
 }
