@@ -31,6 +31,22 @@ pub fn of_cgroup(dir: &Path) -> Option<u64> {
     sum(&stat, ["anon ", "shmem "]).or_else(|| sum(&stat, ["total_rss ", "total_shmem "]))
 }
 
+/// Like [`of_cgroup`], but includes the kernel's own memory for it, which its limit counts.
+pub fn charged(dir: &Path) -> Option<u64> {
+    let usage = ["memory.current", "memory.usage_in_bytes"]
+        .iter()
+        .find_map(|it| value(&read(dir.join(it)), ""))?;
+    let stat = read(dir.join("memory.stat"));
+    let caches = sum(&stat, ["total_active_file ", "total_inactive_file "])
+        .or_else(|| sum(&stat, ["active_file ", "inactive_file "]))?;
+    // The statistics can lag behind the usage.
+    Some(usage.saturating_sub(caches).max(of_cgroup(dir)?))
+}
+
+pub fn free_swap() -> u64 {
+    value(&read("/proc/meminfo"), "SwapFree:").unwrap_or(0)
+}
+
 /// Returns how many of a cgroup's processes the OOM killer has killed.
 pub fn kills(dir: &Path) -> Option<u64> {
     let files = ["memory.events", "memory.oom_control"];

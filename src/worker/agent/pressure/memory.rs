@@ -44,7 +44,7 @@ const EXIT_TIME: u64 = 10_000;
 
 impl Memory {
     /// Returns what all jobs together may use.
-    fn budget(&self) -> u64 {
+    pub fn budget(&self) -> u64 {
         let unreserved = self.total - reserved_memory(Bytes(self.total)).0;
         self.offer.map_or(self.total, |it| it.clamp(unreserved, self.total)).max(1)
     }
@@ -136,6 +136,7 @@ impl Memory {
         let of_job = |job: AttemptId, size| format!("job {} held {}", job.task.job, show(size));
         let outside = self.ledger.outside(attempt);
         let others = self.jobs.iter().filter(|(id, it)| **id != attempt && it.held > outside);
+        let of_outside = format!("processes outside DRIGS held {}{}", show(outside), self.outsider);
         let holder = match (blame, others.max_by_key(|(_, it)| it.held)) {
             (Blame::Own(size), _) => {
                 let size = show(size);
@@ -144,11 +145,13 @@ impl Memory {
                 );
                 return (blame, text);
             }
+            // Any job that starts on a full machine grows.
+            (Blame::Job(other, size), _) if size < outside => {
+                format!("{} and {of_outside}", of_job(other, size))
+            }
             (Blame::Job(other, size), _) => of_job(other, size),
             (Blame::Crowded, Some((other, job))) => of_job(*other, job.held),
-            (Blame::Crowded, None) | (Blame::Outside, _) => {
-                format!("processes outside DRIGS held {}{}", show(outside), self.outsider)
-            }
+            (Blame::Crowded, None) | (Blame::Outside, _) => of_outside,
         };
         (blame, format!("the machine's memory ran out while {holder}; this uses no retry"))
     }

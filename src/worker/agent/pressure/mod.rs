@@ -5,6 +5,7 @@
 
 mod job;
 mod ledger;
+mod limit;
 mod memory;
 mod monitor;
 mod owners;

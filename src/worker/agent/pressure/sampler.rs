@@ -1,4 +1,4 @@
-//! The thread that measures the jobs' memory, and sets their OOM scores.
+//! The thread that measures the jobs' memory, and sets their OOM scores and their common limit.
 
 use std::{collections::BTreeMap, fs, path::PathBuf, sync::Arc, thread, time::Duration};
 
@@ -8,6 +8,7 @@ use tokio::sync::{mpsc, watch};
 use super::{
     job::{Job, account_name},
     ledger::Verdict,
+    limit::{Limit, Machine},
     memory::{Memory, Use},
     places,
 };
@@ -45,13 +46,14 @@ const SCORE_STEP: u64 = 5;
 impl Sampler {
     pub fn run(self) {
         let (mut jobs, mut named_at, total) = (BTreeMap::new(), 0, self.memory.lock().total);
+        let mut limit = Limit::default();
         while !self.measured.is_closed() {
             let began = thread_cpu_time();
             let attempts = places::attempts(self.dir.attempts());
             let entry = |(_, id)| Some((id, self.refresh(id, jobs.remove(&id))?));
             jobs = attempts.filter_map(entry).into_map();
             let running = jobs.iter().filter(|(_, it)| it.job.ended_at.is_none());
-            let uses = running.map(|(id, it)| (*id, measure(&it.job))).into_map();
+            let uses = running.clone().map(|(id, it)| (*id, measure(&it.job))).into_map();
             let available = memory::available(total).unwrap_or(total);
             let cost = thread_cpu_time().saturating_sub(began);
 
@@ -59,7 +61,12 @@ impl Sampler {
             state.record(BootTime::now(), available, uses.clone());
             let (measured, victim) = (state.measured(), state.take_victim());
             let (free, outside) = state.last().map_or((0, 0), |it| (it.free, it.outside));
+            let budget = state.offer.filter(|it| *it <= total).map(|_| state.budget());
             drop(state);
+            let requested = uses.values().map(|it| it.request).sum();
+            let machine =
+                Machine { total, available: available + memory::free_swap(), budget, requested };
+            limit.update(machine, running.flat_map(|(_, it)| &it.job.launch.groups));
             for (id, entry) in &mut jobs {
                 uses.get(id).inspect(|it| self.set_score(entry, it.held));
             }

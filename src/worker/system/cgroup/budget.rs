@@ -62,10 +62,9 @@ pub fn apply(budget: Option<Budget>, own: &ParentCgroup) -> io::Result<()> {
         )?;
     }
     if own.memory {
-        let unlimited = String::from(if is_unified { "max" } else { "-1" });
         fs::write(
             own.dir.join(own.kind.memory_file()),
-            budget.map_or(unlimited, |it| it.memory.0.to_string()),
+            own.kind.memory_text(budget.map(|it| it.memory.0)),
         )?;
     }
     Ok(())

@@ -64,6 +64,13 @@ const MAX_POLLS: u32 = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Kind {
+    /// Returns what to write to [`Self::memory_file`].
+    pub(crate) fn memory_text(self, limit: Option<u64>) -> String {
+        limit.map_or(String::from(if self == Kind::Unified { "max" } else { "-1" }), |it| {
+            it.to_string()
+        })
+    }
+
     pub(crate) fn memory_file(self) -> &'static str {
         match self {
             Kind::Unified => "memory.max",

@@ -1,0 +1,78 @@
+//! Lowers the memory limit of all jobs together while other processes use more than the machine's reserve.
+//!
+//! Before the kernel kills for a whole machine, it drops the code of every program from memory, which can stall the machine for minutes.
+
+use std::{fs, path::PathBuf};
+
+use crate::system::{
+    cgroup::{Group, Kind},
+    memory,
+};
+use drigs_core::model::Bytes;
+
+#[derive(Default)]
+pub struct Limit {
+    /// The jobs' cgroup and its limit, while that is below the budget.
+    lowered: Option<(PathBuf, Kind, u64)>,
+}
+
+#[derive(Clone, Copy)]
+pub struct Machine {
+    pub total: u64,
+    /// Includes caches and free swap.
+    pub available: u64,
+    /// The usual limit, if the cluster has protection.
+    pub budget: Option<u64>,
+    pub requested: u64,
+}
+
+/// The most that is left for the code of programs.
+const MAX_MARGIN: Bytes = Bytes::from_mib(256);
+
+impl Limit {
+    /// `groups` are the cgroups of the running jobs. A write that fails is repeated by the next call.
+    pub fn update<'a>(&mut self, machine: Machine, mut groups: impl Iterator<Item = &'a Group>) {
+        let wanted = machine.budget.and_then(|budget| {
+            let (dir, kind, used) = groups.find_map(|it| {
+                let dir = it.path.parent()?;
+                Some((dir.to_owned(), it.kind, memory::charged(dir)?))
+            })?;
+            let limit = choose(machine, used, self.lowered.as_ref().map_or(budget, |it| it.2));
+            (limit < budget).then_some((dir, kind, limit))
+        });
+        let Some((dir, kind, _)) = wanted.as_ref().or(self.lowered.as_ref()) else { return };
+        let limit = wanted.as_ref().map(|it| it.2).or(machine.budget);
+        if fs::write(dir.join(kind.memory_file()), kind.memory_text(limit)).is_ok() {
+            self.lowered = wanted;
+        }
+    }
+}
+
+/// Returns the limit for jobs that hold `used`. It ends no job that does not grow, and leaves them what they have requested.
+fn choose(machine: Machine, used: u64, previous: u64) -> u64 {
+    let margin = MAX_MARGIN.0.min(machine.total / 16);
+    let least = previous.min(used + margin / 2).max(machine.requested);
+    (used + machine.available).saturating_sub(margin).max(least)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn growing_jobs_stop_before_the_machine_is_full_and_steady_ones_keep_their_memory() {
+        let machine =
+            |available, requested| Machine { total: 1600, available, budget: None, requested };
+        for outside in (0..1400).step_by(50) {
+            let (mut used, mut limit) = (0, 1600);
+            while used < limit {
+                limit = choose(machine(1600 - outside - used, 0), used, limit);
+                used += 1;
+            }
+            assert_eq!(used, 1500 - outside);
+            assert!(choose(machine(0, 0), used / 2, limit) > used / 2);
+            assert_eq!(choose(machine(0, 1550), used, limit), 1550);
+            assert_eq!(choose(machine(1600 - used, 0), used, limit), 1500);
+        }
+    }
+}
