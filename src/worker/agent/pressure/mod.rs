@@ -75,14 +75,20 @@ impl Pressure {
         let ((requests, inbox), (publish, status)) =
             (mpsc::channel(), sync::watch::channel(Status::default()));
         let (stop, disk_stops) = sync::mpsc::channel(1);
-        let monitor = Monitor::new(config, dir.clone(), &watched, publish, stop)?;
+        let monitor = Monitor::new(config.clone(), dir.clone(), &watched, publish, stop)?;
         thread::Builder::new().name("disk-pressure".into()).spawn(move || monitor.run(&inbox))?;
 
         let memory = Arc::new(Mutex::new(Memory::default()));
         memory.lock().total = machine::memory()?.0;
         let (publish, measured) = sync::watch::channel(MeasuredMemory::default());
         let (stop, memory_stops) = sync::mpsc::channel(1);
-        let sampler = Sampler { dir, memory: memory.clone(), measured: publish, stop };
+        let sampler = Sampler {
+            dir,
+            has_limits: config.limits,
+            memory: memory.clone(),
+            measured: publish,
+            stop,
+        };
         thread::Builder::new().name("memory-pressure".into()).spawn(move || sampler.run())?;
         let (offer, verdicts, judged) = Default::default();
         Ok(Pressure {

@@ -20,6 +20,7 @@ use drigs_core::scheduler::MeasuredMemory;
 
 pub struct Sampler {
     pub dir: DataDir,
+    pub has_limits: bool,
     pub memory: Arc<Mutex<Memory>>,
     /// The thread ends when the receiver is dropped.
     pub measured: watch::Sender<MeasuredMemory>,
@@ -61,7 +62,8 @@ impl Sampler {
             state.record(BootTime::now(), available, uses.clone());
             let (measured, victim) = (state.measured(), state.take_victim());
             let (free, outside) = state.last().map_or((0, 0), |it| (it.free, it.outside));
-            let budget = state.offer.filter(|it| *it <= total).map(|_| state.budget());
+            let budget =
+                state.offer.filter(|it| self.has_limits && *it <= total).map(|_| state.budget());
             drop(state);
             let requested = uses.values().map(|it| it.request).sum();
             let machine =
