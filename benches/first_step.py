@@ -22,7 +22,8 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/support"))
 from drigs_testing import DRIGS, Lab
 
-PACKAGES = {"sklearn": "scikit-learn", "jax": "jax", "transformers": "torch transformers", "compile": "torch transformers", "sweep": "torch numpy"}
+TRANSFORMERS = "torch transformers"
+PACKAGES = {"sklearn": "scikit-learn", "jax": "jax", "transformers": TRANSFORMERS, "compile": TRANSFORMERS, "sweep": "torch numpy"}
 TASKS, TASK_SECONDS = 24, 20
 TIMEOUT = 3600
 #: A task's start, the start and the end of its training loop, and its end.

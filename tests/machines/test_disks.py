@@ -49,7 +49,8 @@ class Disks(MachinesTest):
         self.assertEqual(a.log.read_text().count("controller started"), 1)
 
     def test_a_stopped_job_keeps_its_files_if_others_fill_the_disk(self):
-        script = "mkdir out; echo best >out/best; echo saved; until [ -e /tmp/go ]; do sleep 0.2; done; fallocate -l 76M next || :; sleep 600"
+        script = "mkdir out; echo best >out/best; echo saved; until [ -e /tmp/go ]; do sleep 0.2; done"
+        script += "; fallocate -l 76M next || :; sleep 600"
         job = self.ann.submit(*WITH_RESULTS, "--", "sh", "-ec", script)
         self.ann.wait_for_output(job, "saved")
         self.a.shell("fallocate -l $(($(df -m --output=avail /var/lib | tail -1) - 75))M /var/lib/videos; sleep 1; touch /tmp/go")

@@ -74,7 +74,8 @@ class Caches(ProjectTest):
             self.assertEqual(list((worker.data / "at").iterdir()), [])
 
     def test_compiler_caches_belong_to_one_user_who_can_choose_others(self):
-        dirs = "$TORCHINDUCTOR_CACHE_DIR $TRITON_HOME $CUDA_CACHE_PATH $JAX_COMPILATION_CACHE_DIR $VLLM_CACHE_ROOT $TMPDIR/torchinductor_$USER"
+        dirs = "$TORCHINDUCTOR_CACHE_DIR $TRITON_HOME $CUDA_CACHE_PATH $JAX_COMPILATION_CACHE_DIR $VLLM_CACHE_ROOT"
+        dirs += " $TMPDIR/torchinductor_$USER"
         count = f"echo got $(for it in {dirs}; do mkdir -p $it; echo >>$it/n; wc -l <$it/n; done)"
         self.assertEqual([self.run_on(self.mounting, count) for _ in "12"], [["1 1 1 1 1 1"], ["2 2 2 2 2 2"]])
         (anns,) = self.run_on(self.mounting, "echo got $TRITON_HOME")
