@@ -50,7 +50,7 @@ class Caches(ProjectTest):
         self.write_requirements("coded", more={"coded/__init__.py": "def f(): return 1 if __debug__ else 0"})
         self.write({"main.py": IMPORT.format("coded"), "hooked.py": HOOKED})
         patch = "f=$(echo $VIRTUAL_ENV/lib/*/*/coded/__init__.py); cp -p $f old; sed -i s/1/2/ $f; touch -r old $f"
-        truncate = "truncate -s -3 $UV_PYTHON_INSTALL_DIR/../bytecode/*/*"
+        truncate = "truncate -s -3 $UV_CACHE_DIR/../bytecode/*/*"
         for worker in self.mounting, self.copying:
             for script, expected in [
                 (f"python -B main.py; python main.py; {patch}; python main.py", ["1 compiled", "1 compiled", "2 compiled"]),

@@ -52,7 +52,7 @@ const MAX_BUILDS: usize = 3;
 /// pip cannot tell quickly whether it would choose other versions now.
 const MAX_CONDA_AGE: Millis = Millis::from_hours(24);
 /// The starts of the variables that DRIGS sets for each attempt.
-const OF_ATTEMPT: [&str; 16] = [
+const OF_ATTEMPT: [&str; 17] = [
     "CUDA_MPS_",
     "CUDA_VISIBLE_DEVICES",
     "DRIGS_",
@@ -63,6 +63,7 @@ const OF_ATTEMPT: [&str; 16] = [
     "MASTER_",
     "NVIDIA_VISIBLE_DEVICES",
     "OMP_NUM_THREADS",
+    "PWD",
     "RANK",
     "ROLE_",
     "SLURM",
