@@ -7,7 +7,8 @@ from drigs_testing import TOOLS
 from project_helpers import RealToolsTest, on, setup_py, sh, tool
 
 # Makes an environment of the machine's Python, so that the channel needs no large package.
-PYTHON = f"""/usr/bin/python3 -m venv --without-pip "$PREFIX"
+PYTHON = f"""rm "$PREFIX/bin/python"
+/usr/bin/python3 -m venv --without-pip "$PREFIX"
 cp -a {TOOLS}/lib/python3*/site-packages/{{pip,pip-*}} "$PREFIX"/lib/python3*/site-packages
 """
 SETTINGS = ["--env=PIP_TRUSTED_HOST=10.77.0.9", "--env=MAMBA_REMOTE_MAX_RETRIES=0"]
@@ -18,7 +19,8 @@ class CondaFiles(RealToolsTest):
     def setUpClass(cls):
         super().setUpClass()
         cls.flags += SETTINGS
-        cls.index.add_conda_package("pip", more={"bin/.pip-post-link.sh": PYTHON})
+        cls.index.add_conda_package("pip")
+        cls.index.add_conda_package("python", "3.11", more={"bin/.python-post-link.sh": PYTHON})
         for version, depends in (
             ("1", []),
             ("2", ["__cuda >=12"]),

@@ -19,6 +19,8 @@ const SPECS: &str = "conda.yml";
 const INDEXES: &str = "pkgs/cache";
 /// A file among the cached indexes, which says that they may lack packages.
 const FILTERED: &str = "filtered";
+/// By default, micromamba uses outdated indexes, with which the nodes of a job would get different packages.
+const FRESH: &str = "--repodata-ttl=0";
 /// Keeps micromamba from updating its cached indexes.
 const CACHED: &str = "--repodata-ttl=86400";
 /// conda reads a larger timestamp, which would be after the year 9999, as milliseconds.
@@ -60,16 +62,16 @@ impl<'a> Micromamba<'a> {
         }
         let cutoff = self.build.wanted.resolve_at.map_or(u64::MAX, |it| it.0 / 1000);
         let is_allowed = |plan: &[Value]| !plan.iter().any(|it| is_newer(it, cutoff));
-        let plan = self.plan(&[])?;
+        let plan = self.plan(FRESH)?;
         if is_allowed(&plan) {
             return Ok(plan);
         }
         notice("choosing again without the conda packages that are newer than --resolve-at");
         let emptied = remove_tree(&indexes).and_then(|()| fs::create_dir_all(&indexes));
         emptied.and_then(|()| fs::write(indexes.join(FILTERED), "")).map_err(unwritable)?;
-        self.plan(&[])?;
+        self.plan(FRESH)?;
         filter_indexes(&indexes, cutoff).map_err(unwritable)?;
-        match self.plan(&[CACHED]) {
+        match self.plan(CACHED) {
             Ok(plan) if is_allowed(&plan) => Ok(plan),
             Err(error) if !error.is_final => Err(error),
             Ok(_) | Err(_) => Err(SetupError::of_project(String::from(
@@ -78,8 +80,8 @@ impl<'a> Micromamba<'a> {
         }
     }
 
-    fn plan(&self, flags: &[&str]) -> Result<Vec<Value>, SetupError> {
-        let dry_run = || self.create(&self.build.dir.join("planned")).arg("--dry-run").args(flags);
+    fn plan(&self, ttl: &str) -> Result<Vec<Value>, SetupError> {
+        let dry_run = || self.create(&self.build.dir.join("planned")).args(["--dry-run", ttl]);
         let json = || dry_run().arg("--json").read();
         // A failure's cause is readable only without `--json`.
         let plan = json().or_else(|_| dry_run().check().and_then(|()| json()))?;
