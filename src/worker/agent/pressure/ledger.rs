@@ -114,8 +114,9 @@ impl Ledger {
         let next_save = others.map(|(attempt, held)| self.size(*attempt).saturating_sub(*held));
         let needed = match self.blame(cause) {
             Blame::Own(_) => next_save.max().unwrap_or(0) / 4 * 5 + minimum / 4,
-            Blame::Crowded => minimum / 16,
-            Blame::Job(..) | Blame::Outside => 0,
+            // Without a smaller job, the disk would still be too full for any other.
+            Blame::Crowded if self.size(cause) >= minimum => minimum / 16,
+            Blame::Crowded | Blame::Job(..) | Blame::Outside => 0,
         };
         (last.free < needed).then_some(cause)
     }

@@ -19,8 +19,6 @@ pub struct Limit {
 #[derive(Clone, Copy)]
 pub struct Machine {
     pub total: u64,
-    /// Includes caches and free swap.
-    pub available: u64,
     /// The usual limit, if the cluster has protection.
     pub budget: Option<u64>,
     pub requested: u64,
@@ -37,7 +35,11 @@ impl Limit {
                 let dir = it.path.parent()?;
                 Some((dir.to_owned(), it.kind, memory::charged(dir)?))
             })?;
-            let limit = choose(machine, used, self.lowered.as_ref().map_or(budget, |it| it.2));
+            let available = memory::available(machine.total)? + memory::free_swap();
+            // The jobs can grow or shrink between the readings.
+            let used = used.min(memory::charged(&dir)?);
+            let limit =
+                choose(machine, used, available, self.lowered.as_ref().map_or(budget, |it| it.2));
             (limit < budget).then_some((dir, kind, limit))
         });
         let Some((dir, kind, _)) = wanted.as_ref().or(self.lowered.as_ref()) else { return };
@@ -49,10 +51,10 @@ impl Limit {
 }
 
 /// Returns the limit for jobs that hold `used`. It ends no job that does not grow, and leaves them what they have requested.
-fn choose(machine: Machine, used: u64, previous: u64) -> u64 {
-    let margin = MAX_MARGIN.0.min(machine.total / 16);
-    let least = previous.min(used + margin / 2).max(machine.requested);
-    (used + machine.available).saturating_sub(margin).max(least)
+fn choose(machine: Machine, used: u64, available: u64, previous: u64) -> u64 {
+    let margin = MAX_MARGIN.0.min(machine.total / 10);
+    let least = previous.min(used + margin / 4).max(machine.requested);
+    (used + available).saturating_sub(margin).max(least)
 }
 
 #[cfg(test)]
@@ -61,18 +63,17 @@ mod tests {
 
     #[test]
     fn growing_jobs_stop_before_the_machine_is_full_and_steady_ones_keep_their_memory() {
-        let machine =
-            |available, requested| Machine { total: 1600, available, budget: None, requested };
-        for outside in (0..1400).step_by(50) {
-            let (mut used, mut limit) = (0, 1600);
+        let machine = |requested| Machine { total: 1000, budget: None, requested };
+        for outside in (0..800).step_by(50) {
+            let (mut used, mut limit) = (0, 1000);
             while used < limit {
-                limit = choose(machine(1600 - outside - used, 0), used, limit);
+                limit = choose(machine(0), used, 1000 - outside - used, limit);
                 used += 1;
             }
-            assert_eq!(used, 1500 - outside);
-            assert!(choose(machine(0, 0), used / 2, limit) > used / 2);
-            assert_eq!(choose(machine(0, 1550), used, limit), 1550);
-            assert_eq!(choose(machine(1600 - used, 0), used, limit), 1500);
+            assert_eq!(used, 900 - outside);
+            assert!(choose(machine(0), used / 2, 0, limit) > used / 2);
+            assert_eq!(choose(machine(950), used, 0, limit), 950);
+            assert_eq!(choose(machine(0), used, 1000 - used, limit), 900);
         }
     }
 }

@@ -66,8 +66,7 @@ impl Sampler {
                 state.offer.filter(|it| self.has_limits && *it <= total).map(|_| state.budget());
             drop(state);
             let requested = uses.values().map(|it| it.request).sum();
-            let machine =
-                Machine { total, available: available + memory::free_swap(), budget, requested };
+            let machine = Machine { total, budget, requested };
             limit.update(machine, running.flat_map(|(_, it)| &it.job.launch.groups));
             for (id, entry) in &mut jobs {
                 uses.get(id).inspect(|it| self.set_score(entry, it.held));

@@ -202,6 +202,7 @@ fn only_a_job_whose_end_helps_is_stopped() {
         &[&[0], &[0, 700], &[0, 700, 300]],
         Some((1, Blame::Own(300 * G))),
     );
+    check("it holds too little to matter", &[&[0], &[0, 999], &[0, 999, 1]], None);
     check("it left little", &[&[0], &[0, 800], &[0, 800, 200]], Some((1, Blame::Crowded)));
     check("the worker has restarted", &[&[0, 1000]], None);
     let rotation: &[&[u64]] = &[&[850], &[850, 14, 60], &[850, 28, 110], &[850, 14, 121]];
