@@ -118,7 +118,8 @@ class PackageIndex(contextlib.ExitStack):
         """Returns a wheel's entry in the JSON form of the simple API (PEP 691 and PEP 700)."""
         package = self._packages[file]
         link = {"filename": file, "url": f"{self.url}/files/{file}", "hashes": digest(package), "size": len(package.data)}
-        return {**link, "core-metadata": True, "upload-time": package.published and package.published.strftime("%Y-%m-%dT%H:%M:%S.%fZ")}
+        time = {"upload-time": package.published.strftime("%Y-%m-%dT%H:%M:%S.%fZ")} if package.published else {}
+        return {**link, "core-metadata": True, **time}
 
 
 class Handler(BaseHTTPRequestHandler):

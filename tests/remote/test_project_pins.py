@@ -45,7 +45,7 @@ class Pins(RealToolsTest):
     def test_an_extension_is_built_against_the_version_that_the_job_gets(self):
         """ovg-project/kvcached#4 and apache/tvm-ffi#644: a build, or a cached one, for another PyTorch has undefined symbols."""
         self.write({"kernels-1/setup.py": KERNELS})
-        self.cluster.run("tar", "czf", self.worker.scratch / "kernels-1.tar.gz", "kernels-1")
+        self.cluster.run("tar", "czf", self.worker.dir / "scratch/kernels-1.tar.gz", "kernels-1")
         kernels = "kernels @ file:///var/tmp/kernels-1.tar.gz"
         for files, flags, expected in [
             ({"requirements.txt": f"{self.option}torch[a]==1.0\n{kernels}"}, [], "1.0+cu118"),
@@ -76,6 +76,16 @@ class Pins(RealToolsTest):
                 for _ in range(2):
                     self.assertEqual(self.versions("app torch dated"), f"own {expected} 1.0")
                     self.assertEqual("whose versions are kept" in self.logs(self.job), expected == "1.0")
+
+    def test_a_second_job_does_not_run_setup_py(self):
+        runs = self.worker.dir / "scratch/runs"
+        for files in {}, {"requirements.txt": "torch<2"}, {"requirements.txt": "torch<2\n-e ."}:
+            with self.subTest(files):
+                self.write({"setup.py": "open('/var/tmp/runs', 'w')\n" + setup_py("vision<2"), **files})
+                for is_first in True, False:
+                    runs.unlink(missing_ok=True)
+                    self.assertEqual(self.versions("app torch vision"), "own 1.0 1.0")
+                    self.assertEqual(runs.exists(), is_first, self.logs(self.job))
 
     def test_a_project_without_dependencies_runs_without_an_index(self):
         self.write({"pyproject.toml": pyproject()})

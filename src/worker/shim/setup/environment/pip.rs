@@ -1,6 +1,10 @@
 //! Installs what pip would, with uv: only for this machine and Python, and only the extras that the job names.
 
-use std::{fs, os::unix::ffi::OsStrExt as _, path::Path};
+use std::{
+    fs,
+    os::unix::ffi::OsStrExt as _,
+    path::{Path, PathBuf},
+};
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
@@ -125,9 +129,20 @@ pub fn install_file(build: &mut Build<'_>, file: &Path) -> Result<(), SetupError
         // pip takes the best version of all indexes, and uv that of the first.
         build.set_default("UV_INDEX_STRATEGY", "unsafe-best-match");
     }
-    let install = install(build).arg("-r").arg(file);
-    extensions::prepare(build, &lines, Some(&install))?;
-    installer::run(build, install)
+    let all = install(build).arg("-r").arg(file);
+    extensions::prepare(build, &lines, Some(&all))?;
+    let dir = |line: &String| Path::new(line.trim_start_matches("-e").trim()).to_owned();
+    let (dirs, others): (Vec<_>, Vec<_>) =
+        lines.into_iter().partition(|it| requirements::name(it).is_none() && dir(it).is_dir());
+    if !dirs.is_empty() && requirements::is_plain(file) {
+        install_saved_dependencies(
+            build,
+            &install(build),
+            &Vec::from_iter(dirs.iter().map(dir)),
+            others,
+        )?;
+    }
+    installer::run(build, all)
 }
 
 /// Installs the project's own package, if it has one and the dependency file did not. The job may not need it.
@@ -219,6 +234,41 @@ fn install_own_package(
     Ok(())
 }
 
+/// If any package is missing, uv runs the build backends in `dirs` to learn their dependencies. To prevent that, this installs
+/// `lines` and what an earlier job's builds require.
+fn install_saved_dependencies(
+    build: &Build<'_>,
+    install: &Tool,
+    dirs: &[PathBuf],
+    mut lines: Vec<String>,
+) -> Result<(), SetupError> {
+    let mut is_dynamic = false;
+    for dir in dirs.iter().filter(|_| build.has_local_packages()) {
+        let manifest = Manifest::read(&**dir, "")?;
+        let metadata = installed::from_dir(build, dir)
+            .and_then(|it| fs::read_to_string(it.join("METADATA")).ok());
+        let Some(metadata) =
+            metadata.filter(|_| manifest.get(&["tool", "uv", "sources"]).is_none())
+        else {
+            return Ok(());
+        };
+        let required = metadata
+            .lines()
+            .take_while(|it| !it.is_empty())
+            .filter_map(|it| it.strip_prefix("Requires-Dist: "));
+        lines.extend(required.filter(|it| !it.contains("extra ==")).map(String::from));
+        is_dynamic |= !manifest.has_project() || !manifest.list(&["project", "dynamic"]).is_empty();
+    }
+    // A path may be that of the earlier job.
+    if !is_dynamic || lines.is_empty() || lines.iter().any(|it| it.contains("file:")) {
+        return Ok(());
+    }
+    installer::run(
+        build,
+        install.copy().arg("-r").arg(requirements::write(build, "saved.txt", &lines)?),
+    )
+}
+
 /// Adds the package in `dir` through a file, because uv always builds a directory on its command line again.
 fn with_package(
     build: &Build<'_>,
@@ -242,6 +292,9 @@ fn install_editable(
     extras: &[String],
 ) -> Result<(), SetupError> {
     let run = |option| installer::run(build, with_package(build, install, dir, extras, option)?);
+    if extras.is_empty() && install.command.get_args().all(|it| it != "--no-deps") {
+        install_saved_dependencies(build, install, &[dir.to_owned()], Vec::new())?;
+    }
     let origin = installed::from_dir(build, dir)
         .and_then(|it| fs::read_to_string(it.join("direct_url.json")).ok());
     if origin.is_some_and(|it| !it.replace(' ', "").contains("\"editable\":true")) {

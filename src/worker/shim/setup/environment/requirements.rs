@@ -35,6 +35,12 @@ pub fn read(file: &Path) -> Vec<String> {
     lines
 }
 
+/// Whether the lines of [`read`] mean the same as the file: it includes no other, has no hashes, and is in the current directory.
+pub fn is_plain(file: &Path) -> bool {
+    let is_same = |text: String| !text.contains("--hash") && split(&text) == read(file);
+    file.parent() == Some(Path::new(".")) && fs::read_to_string(file).is_ok_and(is_same)
+}
+
 /// Writes a file for one step of the build, and returns its path.
 pub fn write(build: &Build<'_>, name: &str, lines: &[String]) -> Result<PathBuf, String> {
     let path = build.dir.join(name);
