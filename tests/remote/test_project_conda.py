@@ -21,36 +21,16 @@ class CondaFiles(RealToolsTest):
         cls.flags += SETTINGS
         cls.index.add_conda_package("pip")
         cls.index.add_conda_package("python", "3.11", more={"bin/.python-post-link.sh": PYTHON})
-        for version, depends in (
-            ("1", []),
-            ("2", ["__cuda >=12"]),
-            ("3", ["__cuda >=13"]),
-        ):
+        for version, depends in (("1", []), ("2", ["__cuda >=12"]), ("3", ["__cuda >=13"])):
             cls.index.add_conda_package("flow", version, depends=depends)
 
     def write_file(self, *dependencies, name="environment.yml", **more):
-        self.write(
-            {
-                name: json.dumps(
-                    {
-                        "channels": [f"{self.index.url}/conda"],
-                        "dependencies": dependencies,
-                        **more,
-                    }
-                )
-            }
-        )
+        self.write({name: json.dumps({"channels": [f"{self.index.url}/conda"], "dependencies": dependencies, **more})})
 
     def add_gpu_worker(self, without=None):
         """Its driver supports CUDA 12.4."""
         worker = self.add_worker("--gpus", "fake-nvml:1xT4")
-        self.addCleanup(
-            self.cluster.drigs,
-            "worker",
-            "drain",
-            worker.name,
-            token=self.cluster.secret,
-        )
+        self.addCleanup(self.cluster.drigs, "worker", "drain", worker.name, token=self.cluster.secret)
         if without:
             worker.kill()
             (worker.dir / "tools" / without).unlink()
@@ -76,39 +56,22 @@ class CondaFiles(RealToolsTest):
     def test_a_worker_with_only_pixi_downloads_micromamba_or_warns(self):
         self.write_file("flow")
         worker = self.add_gpu_worker(without="micromamba")
-        (worker.dir / "config.toml").write_text(
-            f"[mirrors]\n'https://conda.anaconda.org/conda-forge' = ['{self.index.url}/conda']"
-        )
+        (worker.dir / "config.toml").write_text(f"[mirrors]\n'https://conda.anaconda.org/conda-forge' = ['{self.index.url}/conda']")
         flags = [*on(worker), "-e", f"PIXI_HOME={worker.dir}"]
         self.assertEqual(self.flow(*flags), "2")
         self.assertIn("warning: this worker has no micromamba", self.logs(self.job))
-        self.index.add_conda_package(
-            "micromamba",
-            "2.9.0",
-            more={"bin/micromamba": f'#!/bin/sh\nexec {tool("micromamba")} "$@"'},
-        )
+        self.index.add_conda_package("micromamba", "2.9.0", more={"bin/micromamba": f'#!/bin/sh\nexec {tool("micromamba")} "$@"'})
         for _ in range(2):
             self.assertEqual(self.flow(*flags), "2")
             self.assertNotIn("has no micromamba", self.logs(self.job))
         self.assertEqual(self.index.downloads("micromamba"), [worker.host])
 
     def test_activation_keeps_the_jobs_variables(self):
-        hooks = {
-            "etc/conda/activate.d/a.sh": "export HOOK=$(hooked)",
-            "etc/conda/env_vars.d/a.json": '{"PACKAGE": "p", "lower": "p"}',
-        }
+        hooks = {"etc/conda/activate.d/a.sh": "export HOOK=$(hooked)", "etc/conda/env_vars.d/a.json": '{"PACKAGE": "p", "lower": "p"}'}
         self.index.add_conda_package("hooked", more=hooks)
-        self.write_file(
-            "hooked", variables={"lower": 7, "OWN": "file"}, prefix="/home/author/env"
-        )
+        self.write_file("hooked", variables={"lower": 7, "OWN": "file"}, prefix="/home/author/env")
         for _ in range(2):
-            job = self.submit(
-                "-e",
-                "OWN=job",
-                "-e",
-                "HOME=/dev/null",
-                *sh("echo got $HOOK $PACKAGE $lower $OWN"),
-            )
+            job = self.submit("-e", "OWN=job", "-e", "HOME=/dev/null", *sh("echo got $HOOK $PACKAGE $lower $OWN"))
             self.assertEqual(self.got(job), ["1.0 p 7 job"])
 
     def test_the_pip_section_has_paths_from_its_file(self):
@@ -118,30 +81,23 @@ class CondaFiles(RealToolsTest):
         self.write_file({"pip": ["-r more.txt", "-e .."]}, name="envs/a.yml")
         self.write({"envs/more.txt": "listed", "setup.py": setup_py()})
         for _ in range(2):
-            self.assertEqual(
-                self.versions(
-                    "listed app",
-                    "--project-file",
-                    "envs/a.yml",
-                    "--resolve-at",
-                    "2024-06-01",
-                ),
-                "1.0 own",
-            )
+            self.assertEqual(self.versions("listed app", "--project-file", "envs/a.yml", "--resolve-at", "2024-06-01"), "1.0 own")
 
     def test_the_own_package_adds_dependencies_but_changes_no_version(self):
         for name, version in ("kept", "1.0"), ("kept", "2.0"), ("added", "1.0"):
             self.index.add_wheel(name, version)
         self.write_file({"pip": ["kept==1.0"]})
-        for needed, versions, warns in (
-            ("kept", "own 1.0 1.0", False),
-            ("kept>=2", "own 1.0 -", True),
-        ):
+        for needed, versions, warns in (("kept", "own 1.0 1.0", False), ("kept>=2", "own 1.0 -", True)):
             self.write({"setup.py": setup_py(needed, "added")})
-            self.assertEqual(
-                self.versions("app kept added"), versions, self.logs(self.job)
-            )
+            self.assertEqual(self.versions("app kept added"), versions, self.logs(self.job))
             self.assertEqual("the job runs without" in self.logs(self.job), warns)
+
+    def test_a_later_job_imports_its_own_copy_of_the_package(self):
+        """Without `src`, setuptools writes the project's path into a module, which gets bytecode during the build."""
+        self.write_file("pip")
+        self.write({"setup.py": "from setuptools import setup\nsetup(name='flat', packages=['flat'])", "flat/__init__.py": ""})
+        for _ in range(3):
+            self.finish(self.submit(*sh("""test "$(python -Ic 'import flat; print(*flat.__path__)')" -ef flat""")))
 
     def test_parallel_builds_share_an_empty_cache(self):
         """mamba-org/mamba#3602 and #1104: they damaged each other's downloads."""
@@ -174,10 +130,7 @@ class CondaFiles(RealToolsTest):
         self.addCleanup(setattr, self.index, "is_up", True)
         self.index.add_conda_package("unreachable")
         self.index.add_conda_package("future", depends=["__cuda >=99"])
-        for package, is_up, cause in (
-            ("future", True, "GPU driver"),
-            ("unreachable", False, "cannot reach"),
-        ):
+        for package, is_up, cause in (("future", True, "GPU driver"), ("unreachable", False, "cannot reach")):
             self.index.is_up = is_up
             self.write_file(package)
             job = self.cluster.submit("--project", *self.flags, "--", "true")

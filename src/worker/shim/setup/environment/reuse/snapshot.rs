@@ -9,6 +9,7 @@ use std::{
         fs::{MetadataExt as _, symlink},
     },
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use memchr::memmem;
@@ -95,10 +96,11 @@ pub fn restore(dir: &Path, root: &Path, content: Content, at: &Location) -> io::
             Entry::File { has_location: false, .. } => put(&source, &target, content)?,
             Entry::File { .. } => {
                 fs::write(&target, old.replace(&fs::read(&source)?, at))?;
-                let (file, metadata) = (File::open(target)?, source.metadata()?);
+                let (file, metadata) = (File::open(&target)?, source.metadata()?);
                 file.set_permissions(metadata.permissions())?;
-                // Build tools compare the times of headers.
-                file.set_modified(metadata.modified()?)?;
+                // Build tools compare the times of headers. A module's saved bytecode has the old path, and must become outdated.
+                let later = Duration::from_secs((target.extension() == Some("py".as_ref())).into());
+                file.set_modified(metadata.modified()? + later)?;
             }
         }
     }
