@@ -223,6 +223,14 @@ class Accounts(DatasetTest):
         self.assertEqual(self.got(writer), ["rows drigs-ann"])
         self.assertIn("ann", self.cluster.error("dataset", "delete", "ann/common", token=self.bob))
 
+    def test_a_command_gets_the_path_and_proxies_of_the_worker(self):
+        path, proxy = "/opt/tools:" + self.worker.env["PATH"], "http://10.77.0.9:3128"
+        self.worker.kill()
+        self.worker.env.update(PATH=path, ftp_proxy=proxy)
+        self.worker.start()
+        self.create("variables", "--command", 'test -z "$DRIGS_TOKEN"; printenv PATH ftp_proxy USER >rows')
+        self.assertEqual(self.got(self.read("variables", "-e", "ftp_proxy=job")), [f"{path} {proxy} drigs-ann"])
+
     def test_a_private_dataset_is_hidden_from_other_users(self):
         self.write({"rows": "private"})
         for source in ["."], ["--command", "echo private >rows # signed URL"]:

@@ -13,7 +13,8 @@ use super::{
     settings::setup::{Entry, LocalDataset},
 };
 use crate::system::account::Account;
-use drigs_core::model::{Dataset, DatasetSource, JobSpec};
+use crate::system::env::{is_inherited, is_proxy};
+use drigs_core::model::{Collect as _, Dataset, DatasetSource, JobSpec};
 
 pub const FILL_LOCK: &str = ".fill";
 
@@ -83,12 +84,17 @@ fn seal_below(dir: &Path) -> io::Result<()> {
 impl LocalDataset {
     /// `owner` is the account of the dataset's owner, if it was looked up.
     pub fn new(data: &DataDir, dataset: &Dataset, owner: Option<Option<Account>>) -> Self {
+        let env = std::env::vars_os()
+            .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
+            .filter(|(name, _)| owner.is_some() && (is_inherited(name) || is_proxy(name)))
+            .into_map();
         LocalDataset {
             dataset: dataset.clone(),
             path: path(data, dataset),
             entry: entry(data, dataset),
             may_fill: owner.is_some(),
             owner: owner.flatten(),
+            env,
         }
     }
 }

@@ -71,6 +71,9 @@ pub struct LocalDataset {
     /// Whether the account of the dataset's owner was looked up, and so its command may run.
     pub(crate) may_fill: bool,
     pub(crate) owner: Option<Account>,
+    /// The agent's variables for the dataset's command. The shim's own environment is empty.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) env: BTreeMap<String, String>,
 }
 
 /// A directory that is kept between jobs; see `data::cache`.

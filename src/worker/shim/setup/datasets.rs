@@ -15,7 +15,6 @@ use crate::data::cache;
 use crate::data::datasets::{FILL_LOCK, reset, seal};
 use crate::data::settings::setup::{Entry, LocalDataset};
 use crate::system::account::Account;
-use crate::system::env::{is_inherited, is_proxy};
 use crate::system::sys::{self, SingleThreaded, error_text};
 use crate::system::tree::{self, Next};
 use drigs_core::model::DatasetSource;
@@ -90,11 +89,8 @@ impl LocalDataset {
         reset(entry).and_then(|()| create_owned_dir(&self.path, owner)).map_err(unwritable)?;
         let filled = as_user(proof, owner, || {
             // The contents must not depend on the job, which may also be another user's.
-            let inherited = std::env::vars_os().filter(|(name, _)| {
-                name.to_str().is_some_and(|name| is_inherited(name) || is_proxy(name))
-            });
             let mut command = strict_shell(script);
-            command.envs(inherited).envs(owner.into_iter().flat_map(Account::env));
+            command.envs(&self.env).envs(owner.into_iter().flat_map(Account::env));
             run(command.current_dir(&self.path), "its command")?;
             seal(&self.path, self.dataset.shared).map_err(|it| cannot("protect", &self.path, &it))
         });
