@@ -28,6 +28,10 @@ pub struct Machine {
 const MAX_MARGIN: Bytes = Bytes::from_mib(256);
 
 impl Limit {
+    pub fn lowered(&self) -> Option<u64> {
+        self.lowered.as_ref().map(|it| it.2)
+    }
+
     /// `groups` are the cgroups of the running jobs. A write that fails is repeated by the next call.
     pub fn update<'a>(&mut self, machine: Machine, mut groups: impl Iterator<Item = &'a Group>) {
         let wanted = machine.budget.and_then(|budget| {
@@ -38,8 +42,7 @@ impl Limit {
             let available = memory::available(machine.total)? + memory::free_swap();
             // The jobs can grow or shrink between the readings.
             let used = used.min(memory::charged(&dir)?);
-            let limit =
-                choose(machine, used, available, self.lowered.as_ref().map_or(budget, |it| it.2));
+            let limit = choose(machine, used, available, self.lowered().unwrap_or(budget));
             (limit < budget).then_some((dir, kind, limit))
         });
         let Some((dir, kind, _)) = wanted.as_ref().or(self.lowered.as_ref()) else { return };

@@ -14,6 +14,8 @@ pub struct Memory {
     pub total: u64,
     /// What the scheduler may allocate, if the cluster has protection.
     pub offer: Option<u64>,
+    /// The [limit](super::limit) of all jobs, while it is below their budget.
+    pub lowered: Option<u64>,
     /// What attempts hold of unified memory through CUDA, and how much they have declared. Cgroups count none of it.
     pub cuda: BTreeMap<AttemptId, (u64, u64)>,
     /// Names the account that holds the most outside DRIGS, as the end of a sentence.
@@ -21,7 +23,7 @@ pub struct Memory {
     jobs: BTreeMap<AttemptId, Use>,
     ledger: Ledger,
     /// The verdicts from the moment at which jobs lost a process.
-    verdicts: BTreeMap<AttemptId, Verdict>,
+    verdicts: BTreeMap<AttemptId, (BootTime, Verdict)>,
     /// When little memory was last free.
     short_at: Option<BootTime>,
     stopped: Option<AttemptId>,
@@ -38,7 +40,7 @@ pub struct Use {
 /// The kernel adds a process's `oom_score_adj` to its share of the memory in thousandths, and kills the one with the highest sum.
 const MAX_SCORE: u64 = 1000;
 /// The sum for a job that is not the cause. It is above that of a person's process, and leaves room to grow between two samples.
-const EQUAL_SCORE: u64 = 950;
+const EQUAL_SCORE: u64 = 940;
 /// How many milliseconds a job can take to exit after losing a process.
 const EXIT_TIME: u64 = 10_000;
 
@@ -63,7 +65,7 @@ impl Memory {
         self.short_at = (free < self.total / 8).then_some(at).or(self.short_at);
         for (attempt, job) in &jobs {
             if job.kills > self.jobs.get(attempt).map_or(0, |it| it.kills) {
-                self.verdicts.insert(*attempt, self.judge(*attempt));
+                self.verdicts.insert(*attempt, (at, self.judge(*attempt)));
             }
         }
         self.verdicts.retain(|attempt, _| self.ledger.knows(*attempt));
@@ -77,12 +79,28 @@ impl Memory {
     /// Returns the `oom_score_adj` of a job whose largest process holds `largest`. Any process of the cause goes first. The other jobs
     /// are equal, except that one which suddenly grows, or holds more beyond its request, goes earlier.
     pub fn score(&self, attempt: AttemptId, largest: u64) -> u64 {
-        if self.ledger.cause() == Some(attempt) {
+        let cause = self.cause();
+        if cause == Some(attempt) {
             return MAX_SCORE;
         }
-        let share = |amount| amount * MAX_SCORE / self.budget();
-        let excess = self.jobs.get(&attempt).map_or(0, |it| it.held.saturating_sub(it.request));
-        (EQUAL_SCORE + share(excess) / 40).saturating_sub(share(largest)).max(1)
+        // The kernel's shares are of the limit that is reached, which for a growing job is the lowered one.
+        let limit = cause.and(self.lowered).unwrap_or(self.budget()).max(1);
+        let share = |amount| amount * MAX_SCORE / limit;
+        let sum = EQUAL_SCORE + share(self.excess(attempt)).min(MAX_SCORE) / 20;
+        sum.saturating_sub(share(largest)).max(1)
+    }
+
+    /// A job that has just lost a process has not stopped growing by itself, so it goes before a smaller job that grows.
+    fn cause(&self) -> Option<AttemptId> {
+        let Sample { at: now, negligible, .. } = self.last()?;
+        let killed = self.verdicts.iter().filter(|(attempt, (at, _))| {
+            now.since(*at).0 < EXIT_TIME && self.excess(**attempt) > *negligible
+        });
+        killed.map(|it| *it.0).chain(self.ledger.cause()).max_by_key(|it| self.excess(*it))
+    }
+
+    fn excess(&self, attempt: AttemptId) -> u64 {
+        self.jobs.get(&attempt).map_or(0, |it| it.held.saturating_sub(it.request))
     }
 
     /// Returns the job to stop before unified memory runs out, which would freeze the machine instead of killing a process.
@@ -124,7 +142,7 @@ impl Memory {
         let size = self.ledger.size(attempt);
         self.ledger.raise(attempt, excess);
         let earlier = self.verdicts.remove(&attempt).filter(|_| self.ledger.size(attempt) == size);
-        earlier.unwrap_or_else(|| self.judge(attempt))
+        earlier.map_or_else(|| self.judge(attempt), |it| it.1)
     }
 
     pub fn was_short(&self, now: BootTime) -> bool {

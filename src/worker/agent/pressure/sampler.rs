@@ -68,6 +68,7 @@ impl Sampler {
             let requested = uses.values().map(|it| it.request).sum();
             let machine = Machine { total, budget, requested };
             limit.update(machine, running.flat_map(|(_, it)| &it.job.launch.groups));
+            self.memory.lock().lowered = limit.lowered();
             for (id, entry) in &mut jobs {
                 uses.get(id).inspect(|it| self.set_score(entry, it.held));
             }

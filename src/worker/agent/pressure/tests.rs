@@ -226,6 +226,28 @@ fn a_job_within_its_request_is_not_the_cause() {
 }
 
 #[test]
+fn under_a_lowered_limit_the_cause_goes_first_also_when_kills_hide_its_growth() {
+    let mut memory = machine(100 * G);
+    memory.lowered = Some(50 * G);
+    // The large job is one process, and the other has many small ones.
+    let mut first_killed = |second: u64, grower: u64, kills| {
+        let uses = [(40, kills), (grower, 0)].map(|(held, kills)| Use {
+            held: held * G,
+            request: 0,
+            kills,
+        });
+        memory.record(
+            BootTime(second * 1000),
+            (10 - grower) * G,
+            (0..).map(id).zip(uses).collect(),
+        );
+        usize::from(memory.score(id(1), 0) > memory.score(id(0), 40 * G) + 800)
+    };
+    first_killed(0, 0, 0);
+    assert_eq!([first_killed(1, 3, 0), first_killed(2, 6, 1), first_killed(20, 9, 1)], [1, 0, 1]);
+}
+
+#[test]
 fn unified_memory_stops_one_job_at_a_time() {
     let mut memory = machine(100 * G);
     let mut victim = |second: u64, used: [u64; 2]| {
