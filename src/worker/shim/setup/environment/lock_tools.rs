@@ -195,9 +195,10 @@ fn try_own_package(build: &Build<'_>, tool: LockTool, program: &Path, manifest: 
     let is_off = |path: &[&str]| manifest.get(path).and_then(|it| it.as_bool()) == Some(false);
     match tool {
         LockTool::Poetry if is_off(&["tool", "poetry", "package-mode"]) => {}
-        // Poetry does not use the project's build backend, which may be missing or obsolete.
+        // Poetry does not use the project's build backend, which may be missing or obsolete. Poetry 1 also ignores `project`.
         LockTool::Poetry
             if !manifest.is_package
+                || manifest.has_project() && text(&["tool", "poetry", "name"]).is_some()
                 || text(&["build-system", "build-backend"]) != Some("poetry.core.masonry.api") =>
         {
             let install = call(build, program, "install").args(["--no-interaction", "--only-root"]);
