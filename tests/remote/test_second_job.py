@@ -73,6 +73,15 @@ class Caches(ProjectTest):
             self.assertEqual(self.run_on(worker, report, "--project"), [first])
             self.assertEqual(list((worker.data / "at").iterdir()), [])
 
+    def test_a_task_takes_over_the_packages_of_an_earlier_one_without_its_changes(self):
+        self.write_requirements("passed")
+        script = "python main.py; mkdir $VIRTUAL_ENV/mine; echo 'VERSION = 0' | tee -a $VIRTUAL_ENV/lib/*/*/passed/__init__.py"
+        for worker, version in (self.copying, "1.0"), (self.mounting, "2.0"), (self.mounting, "3.0"):
+            self.index.add_wheel("passed", version)
+            job = self.cluster.submit("--project", "-a", "0-3%1", *on(worker), *sh(script))
+            self.assertEqual(self.got(job), [version] * 4)
+            self.assertEqual("of an earlier task" in self.logs(f"{job}.3"), worker is self.mounting)
+
     def test_compiler_caches_belong_to_one_user_who_can_choose_others(self):
         dirs = "$TORCHINDUCTOR_CACHE_DIR $TRITON_HOME $CUDA_CACHE_PATH $JAX_COMPILATION_CACHE_DIR $VLLM_CACHE_ROOT"
         dirs += " $TMPDIR/torchinductor_$USER"
@@ -139,4 +148,4 @@ class Extensions(RealToolsTest):
                 if "pyproject.toml" in files:
                     self.by_hand("lock")
                     command = "uv run main.py"
-                self.assertEqual(self.result(command=command), self.result(command=command), self.logs(self.job))
+                self.assertEqual(self.result(command=command), self.result("-a", "0-1%1", command=command), self.logs(self.job))

@@ -13,4 +13,5 @@ pub(crate) mod results_format;
 pub mod room;
 pub(crate) mod secrets;
 pub mod settings;
+pub(crate) mod spare_venvs;
 pub mod symptom;

@@ -197,6 +197,14 @@ pub(crate) fn mount_overlay(path: &std::path::Path, options: &str) -> io::Result
     mount_new(c"overlay", &CString::new(path.as_os_str().as_encoded_bytes())?, options)
 }
 
+/// Fails unless `path` is a mount point.
+pub(crate) fn unmount(path: &std::path::Path) -> io::Result<()> {
+    let path = CString::new(path.as_os_str().as_encoded_bytes())?;
+    // SAFETY: the path outlives the call.
+    check(unsafe { libc::umount2(path.as_ptr(), libc::MNT_DETACH | libc::UMOUNT_NOFOLLOW) })
+        .map(drop)
+}
+
 fn mount_new(kind: &CStr, path: &CStr, options: &str) -> io::Result<()> {
     let (kind, flags, options) =
         (kind.as_ptr(), libc::MS_NOSUID | libc::MS_NODEV, CString::new(options)?);

@@ -68,6 +68,10 @@ pub fn plan(
         datasets: local,
         cuda: None,
         gpu_models: Vec::new(),
+        array_key: spec
+            .array
+            .as_ref()
+            .map(|_| format!("{} {}", assignment.attempt.task.job, work.epoch)),
         driver: None,
         dir: dir.path().join(ENV_DIR),
         environment: project.environment.clone(),

@@ -60,7 +60,9 @@ pub fn for_low_disk(dir: &impl Stores, up_to: Cost) {
 /// Shrinks the caches to their `limits`, as far as no job needs them, and then frees the disk's shortfall.
 pub(crate) fn trim(dir: &DataDir, limits: Limits) {
     let idle = |entry| stores::cache(entry, Resource::Bytes, Cost::IdleCache);
-    for item in cache::list(dir, Kind::Users).into_iter().filter_map(idle) {
+    let users = cache::list(dir, Kind::Users);
+    users.iter().for_each(|it| super::spare_venvs::prune(it.path(), std::time::SystemTime::now()));
+    for item in users.into_iter().filter_map(idle) {
         let excess = item.size.saturating_sub(limits.each_user.0);
         shrink(dir, vec![item], excess);
     }

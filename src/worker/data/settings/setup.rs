@@ -48,6 +48,9 @@ pub struct Setup {
     pub cuda: Option<CudaTarget>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gpu_models: Vec<String>,
+    /// Set for the tasks of an array, and the same for them until the machine restarts; see `data::spare_venvs`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub array_key: Option<String>,
     /// The CUDA version of the worker's driver, also for a job without GPUs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub driver: Option<CudaVersion>,

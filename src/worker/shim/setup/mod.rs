@@ -24,7 +24,7 @@ use self::{
 };
 use crate::data::attempt_dir::{AttemptDir, Launch, allow_traversal, create_owned_dir};
 use crate::data::settings::setup::{JobDirs, SETUP_DONE, Setup};
-use crate::data::{cache, results};
+use crate::data::{cache, results, spare_venvs};
 use drigs_core::model::submit_context::Variables;
 
 /// The file in [`Setup::dir`] with the outcome of the build, for the attempt's other processes.
@@ -70,7 +70,15 @@ pub fn open(dir: &AttemptDir, launch: &Launch) -> io::Result<Vec<File>> {
 
 /// Removes what the setup has added outside the environment of an attempt that has ended.
 pub fn close(launch: &Launch) {
-    launch.setup.iter().for_each(|it| alias::remove(&it.dir));
+    if let Some((setup, cache)) =
+        launch.setup.as_ref().zip(launch.dirs.as_ref().and_then(|it| it.cache.as_ref()))
+    {
+        alias::remove(&setup.dir);
+        // Without an overlay, the job may have changed its packages.
+        if setup.array_key.is_some() && crate::system::sys::unmount(&setup.dir).is_ok() {
+            spare_venvs::put(&setup.dir.join("venv"), cache.path(), launch.attempt);
+        }
+    }
     if let Some(git) = launch.setup.as_ref().and_then(|it| it.git.as_ref())
         && launch.runs_in_its_files()
     {

@@ -66,7 +66,7 @@ pub fn install(build: &mut Build<'_>, tool: LockTool) -> Result<(), SetupError> 
             )),
         }
     }
-    let dir = build.dir.join("tools");
+    let dir = build.venv().join("drigs-tools");
     fs::create_dir(&dir)
         .and_then(|()| symlink(&program, dir.join(name(tool))))
         .map_err(|error| cannot("create", &dir, &error))?;
@@ -267,7 +267,7 @@ fn configure(build: &mut Build<'_>, tool: LockTool) {
         build.cache.join(name).display(),
     );
     build.set_default("UV_TOOL_DIR", build.cache.join("uv-tools").display());
-    build.append_to_path(&build.dir.join("tools"));
+    build.append_to_path(&build.venv().join("drigs-tools"));
 }
 
 /// Installs the tool into the user's cache, and returns its path.

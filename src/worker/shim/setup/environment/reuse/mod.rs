@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use self::snapshot::{Content, Location};
 use self::sources::{Digests, Listing, Watch};
 use super::{build::Build, conda, installed};
-use crate::data::{attempt_dir::remove_tree, cache, compile_caches};
+use crate::data::{attempt_dir::remove_tree, cache, compile_caches, spare_venvs};
 use crate::shim::setup::command::{SetupError, cannot, notice};
 use drigs_client::spec::dependency_file;
 use drigs_core::model::Millis;
@@ -163,6 +163,7 @@ impl Store {
         else {
             return Ok(false);
         };
+        let install = |build: &mut Build<'_>| self.install_or_take_spare(build, &dir, install);
         if !self.is_conda && record.context.is_none() {
             install(build)?;
             // The project's own package is optional, and may have failed then.
@@ -201,6 +202,33 @@ impl Store {
             remove_tree(path).map_err(|error| cannot("delete", path, &error))?;
         }
         Ok(false)
+    }
+
+    fn install_or_take_spare(
+        &self,
+        build: &mut Build<'_>,
+        saved: &Path,
+        install: Install<'_>,
+    ) -> Result<(), SetupError> {
+        // `--with` changes the environment afterwards.
+        let array = build
+            .setup
+            .array_key
+            .as_ref()
+            .filter(|_| !self.is_conda && build.wanted.with.is_empty());
+        let Some(array) = array else { return install(build) };
+        let inputs = format!("{:?}", (array, saved, &self.settings, self.resolve_at, build.dir));
+        if let Some(variables) = spare_venvs::take(&self.prefix, build.cache, &inputs) {
+            notice("reused the packages of an earlier task");
+            build.added = variables;
+            return build.restore_local_packages();
+        }
+        install(build)?;
+        if !build.is_partial.get() {
+            // Without the label, the next task builds its own.
+            let _ = spare_venvs::label(&self.prefix, &inputs, &build.added);
+        }
+        Ok(())
     }
 
     /// Returns the versions of Python and of its packages, as paths.
