@@ -149,3 +149,17 @@ class Extensions(RealToolsTest):
                     self.by_hand("lock")
                     command = "uv run main.py"
                 self.assertEqual(self.result(command=command), self.result("-a", "0-1%1", command=command), self.logs(self.job))
+
+    def test_a_new_tag_matters_only_to_a_build_that_asks_git(self):
+        version = "__import__('subprocess').check_output(['git', 'describe', '--tags'], text=True).strip()"
+        script = "import importlib.metadata as it; VERSION = it.version('app')"
+        for setup, expected in (SETUP, (True, "1")), (SETUP.replace('version="1"', f"version={version}"), (False, "2")):
+            self.new_directory()
+            self.write({**EXTENSION, "setup.py": setup, "src/app/__init__.py": script})
+            results = []
+            for tag in "12":
+                self.write({"notes": tag})
+                self.cluster.run("git", "tag", tag, self.commit())
+                results.append(self.result())
+            (first, _, _), (second, _, got) = results
+            self.assertEqual((first == second, got), expected)

@@ -29,12 +29,12 @@ pub struct Watch {
 impl Watch {
     pub fn start(git: &str) -> io::Result<Watch> {
         let (before, mut digests) = (list(Path::new("."))?, Digests::new());
-        for (path, _) in before.iter().filter(|(_, it)| it.is_file()) {
+        for (path, _) in before.iter().filter(|(path, it)| it.is_file() || is_git_link(path)) {
             digests.insert(path.clone(), digest(path, git)?);
         }
         let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).and_then(|fd| {
             let mut dirs = BTreeMap::new();
-            for (dir, _) in before.iter().filter(|(_, it)| it.is_dir()) {
+            for (dir, _) in before.iter().filter(|(path, it)| it.is_dir() || is_git_link(path)) {
                 dirs.insert(
                     inotify::add_watch(&fd, dir, WatchFlags::OPEN | WatchFlags::MOVED_FROM)?,
                     dir.clone(),
@@ -70,21 +70,26 @@ impl Watch {
                 Ok(event) if event.events().contains(ReadFlags::QUEUE_OVERFLOW) => return None,
                 Ok(event) => {
                     let name = OsStr::from_bytes(event.file_name().unwrap_or_default().to_bytes());
-                    opened.insert(dirs.get(&event.wd())?.join(name));
+                    let dir = dirs.get(&event.wd())?;
+                    opened.extend([dir.join(name), dir.clone()]);
                 }
             }
         }
     }
 }
 
-/// Hashes a file. `git` stands for the repository to which a file `.git` points.
+/// Hashes a file. `git` stands for the repository to which a link `.git` points.
 pub fn digest(path: &Path, git: &str) -> io::Result<String> {
     let mut hasher = blake3::Hasher::new();
-    match path.ends_with(".git") {
+    match is_git_link(path) {
         true => hasher.update(git.as_bytes()),
         false => hasher.update_reader(File::open(path)?)?,
     };
     Ok(hasher.finalize().to_string())
+}
+
+fn is_git_link(path: &Path) -> bool {
+    path.ends_with(".git") && path.is_symlink()
 }
 
 /// Hashes the names of files and the targets of links.
