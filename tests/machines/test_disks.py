@@ -60,7 +60,9 @@ class Disks(MachinesTest):
         chunk = "/var/lib/drigs/worker/cache/owner/chunk"
         for _ in range(2):
             self.a.shell(f"mkdir -p $(dirname {chunk}); echo x >{chunk}; while [ -e {chunk} ]; do sleep 0.2; done")
-        self.assertEqual(self.ann.drigs("cp", "--from", "worker", f"{job}:out/best", "-").stdout, "best\n")
+        self.assertEqual(self.a.shell(f"cat /var/lib/drigs/worker/finished/{job}.0.1/files/out/best"), "best\n")
+        self.a.shell("rm /var/lib/videos")
+        wait_for("the next attempt", lambda: self.ann.drigs("cp", f"{job}:out/best", "-", check=False).stdout == "best\n")
 
     def test_a_rotating_checkpoint_outlives_a_job_that_fills_another_directory(self):
         self.a.shell("mkdir -m 1777 /var/lib/scratch")
