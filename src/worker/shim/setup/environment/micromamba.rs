@@ -102,10 +102,10 @@ impl<'a> Micromamba<'a> {
     }
 }
 
-/// Whether the package of an index's record was built after `cutoff`, which is in seconds. Old records have no time.
+/// Whether the package of an index's record was built at or after `cutoff`, which is in seconds. Old records have no time.
 fn is_newer(record: &Value, cutoff: u64) -> bool {
     let time = record["timestamp"].as_u64().unwrap_or(0);
-    cutoff < if time > MAX_SECONDS { time / 1000 } else { time }
+    cutoff <= if time > MAX_SECONDS { time / 1000 } else { time }
 }
 
 fn filter_indexes(dir: &Path, cutoff: u64) -> io::Result<()> {
@@ -151,7 +151,7 @@ mod tests {
         let index_at = |end: u64| {
             let list = |unit: u64| {
                 let dated =
-                    (START..=end).map(|it| (it.to_string(), json!({"timestamp": it * unit})));
+                    (START..end).map(|it| (it.to_string(), json!({"timestamp": it * unit})));
                 Value::from_iter(dated.chain([("undated".into(), json!({}))]))
             };
             json!({"info": {"subdir": "noarch"}, "packages": list(1), "packages.conda": list(1000)})
