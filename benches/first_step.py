@@ -53,11 +53,21 @@ def as_job(lab: Lab, project: Path, command: str, tasks: int) -> list[Times]:
     return times
 
 
-def measure(work: str, project: Path, labs: dict[str, Lab], runs: int, gpus: int) -> bool:
+def prepare(root: Path, packages: list[str], is_locked: bool) -> Path:
+    """Returns a project with a virtual environment."""
+    project = root / "-".join(packages + ["locked"] * is_locked)
     project.mkdir(exist_ok=True)
     shutil.copy(Path(__file__).with_name("training.py"), project)
-    (project / "requirements.txt").write_text(PACKAGES[work].replace(" ", "\n"))
-    subprocess.run("uv venv -q --allow-existing && uv pip install -q -p .venv -r requirements.txt", shell=True, cwd=project, check=True)
+    if is_locked:
+        (project / "pyproject.toml").write_text(f"[project]\nname = 'a'\nversion = '1'\ndependencies = {packages}\n")
+    else:
+        (project / "requirements.txt").write_text("\n".join(packages))
+    install = "uv sync -q" if is_locked else "uv venv -q --allow-existing && uv pip install -q -p .venv -r requirements.txt"
+    subprocess.run(install, shell=True, cwd=project, check=True)
+    return project
+
+
+def measure(work: str, project: Path, labs: dict[str, Lab], runs: int, gpus: int) -> bool:
     ways: dict[str, Callable[[str, int], list[Times]]] = {"by hand": partial(by_hand, project, gpus=gpus)}
     ways |= {name: partial(as_job, lab, project) for name, lab in labs.items()}
     kind, tasks, length = ("torch", TASKS, TASK_SECONDS) if work == "sweep" else (work, 1, 0)
@@ -82,6 +92,7 @@ def main() -> int:
     parser.add_argument("--work", nargs="+", choices=PACKAGES, default=list(PACKAGES), help="what to measure")
     parser.add_argument("--runs", type=int, default=5, help="number of alternating rounds, after one that fills the caches")
     parser.add_argument("--gpus", type=int, default=8, help="number of simulated GPUs, and of shell loops")
+    parser.add_argument("--lock", action="store_true", help="use uv.lock instead of requirements.txt")
     parser.add_argument("--baseline", type=Path, help="another release's program, which takes part in the first round")
     parser.add_argument("--dir", type=Path, help="a directory that keeps the labs and the environments for the next run")
     args = parser.parse_args()
@@ -96,7 +107,7 @@ def main() -> int:
         flags = ["--controllers", "1", "--workers", "1", "--cpus", args.gpus, "--gpus", f"simulated:{args.gpus}xH100"]
         programs = {"DRIGS": DRIGS} | ({"baseline": args.baseline} if args.baseline else {})
         labs = {name: stack.enter_context(Lab(*flags, program=it, directory=root / name)) for name, it in programs.items()}
-        results = [measure(it, root / PACKAGES[it].replace(" ", "-"), labs, args.runs, args.gpus) for it in args.work]
+        results = [measure(it, prepare(root, PACKAGES[it].split(), args.lock), labs, args.runs, args.gpus) for it in args.work]
     return 0 if all(results) else 1
 
 

@@ -100,7 +100,7 @@ pub(super) fn trial_task(
 ) -> Option<TaskId> {
     let [slice] = slices else { return None };
     let mut streaks = state.counters.streaks.of_job(task.job, job);
-    let streak = streaks.find(|it| it.worker == slice.worker && it.awaits_trial(now))?;
+    let streak = streaks.find(|it| it.worker == slice.worker && it.is_trial_due(now))?;
     let may_reorder = job.spec.array.as_ref().is_some_and(|it| it.max_running != Some(1));
     let ready = job.ready_tasks();
     let index = ready.iter().nth(streak.trial_position(ready.len() as usize));

@@ -249,7 +249,7 @@ impl Streak {
         }
     }
 
-    pub fn awaits_trial(&self, now: Timestamp) -> bool {
+    pub fn is_trial_due(&self, now: Timestamp) -> bool {
         matches!(self.stage, Stage::Paused(_)) && now >= self.at + ROUND_TIME
     }
 
