@@ -12,7 +12,7 @@ use drigs_core::model::Bytes;
 
 #[derive(Default)]
 pub struct Limit {
-    /// The jobs' cgroup and its limit, while that is below the budget.
+    /// The parent cgroup of all jobs, and its memory limit in bytes. `None` while the usual limit applies.
     lowered: Option<(PathBuf, Kind, u64)>,
 }
 

@@ -25,7 +25,7 @@ struct Package {
     name: String,
     version: String,
     site: PathBuf,
-    /// The build string of a conda package.
+    /// The build string of a conda package, such as `py3.9_cpu_0`. `None` for a wheel.
     build: Option<String>,
 }
 

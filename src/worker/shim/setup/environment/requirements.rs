@@ -57,7 +57,7 @@ pub fn name(line: &str) -> Option<String> {
     is_name.then(|| name.to_lowercase().replace(['_', '.'], "-"))
 }
 
-/// Returns `NAME==VERSION` by name for each installed package, except those from a directory or repository.
+/// Maps the name of each installed package to `NAME==VERSION`. Leaves out packages from a directory or repository.
 pub fn freeze(build: &Build<'_>) -> BTreeMap<String, String> {
     let pin = |path: PathBuf| {
         let (package, version) = path.file_stem()?.to_str()?.rsplit_once('-')?;

@@ -1,7 +1,7 @@
 //! Reuses the part of an earlier build that no package manager caches: the packages that were built from the project's own files,
 //! or a whole conda environment.
 //!
-//! A saved build is used only if its [`Record`] has the job's inputs, and the job gets the same versions of all other packages.
+//! A job reuses a saved build only if its inputs and the versions of its packages match that build's [`Record`].
 
 mod snapshot;
 mod sources;
@@ -305,7 +305,7 @@ fn restore(build: &Build<'_>, part: &str, root: &Path, content: Content) -> Resu
     Ok(restored.inspect_err(|_| discard(dir)).map_err(|error| cannot("restore", dir, &error))?)
 }
 
-/// Updates the times by which uv decides whether `package` is a build of the files that are now in `source`.
+/// Writes the current timestamps of `source` to the `uv_cache.json` of `package`, so that uv does not build it again.
 fn mark_current(package: &Path, source: &Path) -> io::Result<()> {
     let path = package.join("uv_cache.json");
     let mut info: serde_json::Map<_, _> = serde_json::from_slice(&fs::read(&path)?)?;
