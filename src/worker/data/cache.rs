@@ -122,7 +122,7 @@ impl Entry {
 
     /// Writes the contents to disk, and then marks them as complete.
     pub fn mark_complete(&self) -> io::Result<()> {
-        rustix::fs::syncfs(File::open(&self.0)?)?;
+        sync(&self.0)?;
         File::create(self.0.join(COMPLETE)).map(drop)
     }
 
@@ -185,6 +185,11 @@ impl Entry {
         }
         !self.0.exists()
     }
+}
+
+/// Syncs the file system of `dir`. Call it before marking the files there as complete, or a power cut can keep only the mark.
+pub fn sync(dir: &Path) -> io::Result<()> {
+    Ok(rustix::fs::syncfs(File::open(dir)?)?)
 }
 
 /// Takes the exclusive lock of the file `path`, which is created if necessary. Calls `on_wait` if it must wait.

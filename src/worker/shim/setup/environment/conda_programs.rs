@@ -66,7 +66,7 @@ fn provide(
         download(&format!("{name}={version}"), &dir).check().map_err(|_| {
             format!("this worker has no {name}, and cannot download it from conda-forge; install it in /usr/local/bin there")
         })?;
-        fs::write(dir.join("complete"), "").map_err(unwritable)?;
+        cache::sync(&dir).and_then(|()| fs::write(dir.join("complete"), "")).map_err(unwritable)?;
     }
     Ok(dir.join("env/bin").join(name))
 }

@@ -40,7 +40,7 @@ impl Saved {
         }
         crate::data::attempt_dir::remove_tree(&draft).and_then(|()| fs::create_dir(&draft))?;
         link_packages(&self.venv, &draft, &self.venv.to_string_lossy(), PLACEHOLDER)?;
-        rustix::fs::syncfs(fs::File::open(&draft)?)?;
+        cache::sync(&draft)?;
         fs::rename(draft, &self.path)
     }
 }
