@@ -14,7 +14,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -40,8 +40,8 @@ def by_hand(project: Path, command: str, tasks: int, gpus: int) -> list[Times]:
     return [tuple(map(float, it)) for it in found]
 
 
-def as_job(lab: Lab, project: Path, command: str, tasks: int) -> list[Times]:
-    job = lab.submit("--project", "-G", 1, "--array", f"0-{tasks - 1}", "--", *command.split(), cwd=project)
+def as_job(lab: Lab, project: Path, command: str, tasks: int, flags: Sequence[str]) -> list[Times]:
+    job = lab.submit("--project", *flags, "-G", 1, "--array", f"0-{tasks - 1}", "--", *command.split(), cwd=project)
     lab.drigs("wait", job, timeout=TIMEOUT, check=False)
     times: list[Times] = []
     for task in (f"{job}.{index}" for index in range(tasks)):
@@ -67,12 +67,14 @@ def prepare(root: Path, packages: list[str], is_locked: bool) -> Path:
     return project
 
 
-def measure(work: str, project: Path, labs: dict[str, Lab], runs: int, gpus: int) -> bool:
+def measure(work: str, project: Path, labs: dict[str, Lab], runs: int, gpus: int, is_cached: bool) -> bool:
     ways: dict[str, Callable[[str, int], list[Times]]] = {"by hand": partial(by_hand, project, gpus=gpus)}
-    ways |= {name: partial(as_job, lab, project) for name, lab in labs.items()}
+    flags: list[str] = []
+    ways |= {name: partial(as_job, lab, project, flags=flags) for name, lab in labs.items()}
     kind, tasks, length = ("torch", TASKS, TASK_SECONDS) if work == "sweep" else (work, 1, 0)
     for run in ways.values():
         run(f"python training.py {kind} 0", 1)
+    flags += ["-e", "UV_OFFLINE=1"] * is_cached
     os.sync()
     seconds: dict[str, list[float]] = {name: [] for name in ways}
     for number in range(runs):
@@ -93,6 +95,7 @@ def main() -> int:
     parser.add_argument("--runs", type=int, default=5, help="number of alternating rounds, after one that fills the caches")
     parser.add_argument("--gpus", type=int, default=8, help="number of simulated GPUs, and of shell loops")
     parser.add_argument("--lock", action="store_true", help="use uv.lock instead of requirements.txt")
+    parser.add_argument("--cached-index", action="store_true", help="reuse the index's answers, as uv does for ten minutes with PyPI")
     parser.add_argument("--baseline", type=Path, help="another release's program, which takes part in the first round")
     parser.add_argument("--dir", type=Path, help="a directory that keeps the labs and the environments for the next run")
     args = parser.parse_args()
@@ -107,7 +110,8 @@ def main() -> int:
         flags = ["--controllers", "1", "--workers", "1", "--cpus", args.gpus, "--gpus", f"simulated:{args.gpus}xH100"]
         programs = {"DRIGS": DRIGS} | ({"baseline": args.baseline} if args.baseline else {})
         labs = {name: stack.enter_context(Lab(*flags, program=it, directory=root / name)) for name, it in programs.items()}
-        results = [measure(it, prepare(root, PACKAGES[it].split(), args.lock), labs, args.runs, args.gpus) for it in args.work]
+        projects = ((it, prepare(root, PACKAGES[it].split(), args.lock)) for it in args.work)
+        results = [measure(work, project, labs, args.runs, args.gpus, args.cached_index) for work, project in projects]
     return 0 if all(results) else 1
 
 
