@@ -41,7 +41,8 @@
 /// - 24: jobs avoid a worker only if the work that fails quickly on it runs elsewhere, and separate jobs do so as arrays do.
 ///   A task that finds too little memory or disk while it runs is run again a limited number of times.
 ///   A job records the commits of its Git submodules.
-pub const FEATURE_LEVEL: u32 = 24;
+/// - 25: a job can resume from another job's checkpoints, its artifacts can be optional, and its owner can let other users read it.
+pub const FEATURE_LEVEL: u32 = 25;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
 /// applies each entry under the same rules.
@@ -155,3 +156,5 @@ pub const EXPIRY_EVENTS: u32 = 23;
 pub const BLAME_LEVEL: u32 = 24;
 /// First feature level at which a job records the commits of its Git submodules.
 pub const SUBMODULES_LEVEL: u32 = 24;
+/// First feature level with [`Resume`](crate::model::Resume), optional artifacts and [`Readers`](crate::model::Readers).
+pub const RESUME_AND_GRANTS: u32 = 25;

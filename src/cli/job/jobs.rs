@@ -4,7 +4,7 @@ use clap::Args;
 
 use crate::job::lookup::JobArg;
 use crate::{Cell, Failure, Screen, Session, Table, Watch, setup::whoami};
-use drigs_client::api::{EndingView, JobFilter, JobPage, JobView};
+use drigs_client::api::{EndingView, JobFilter, JobPage, JobView, search};
 use drigs_core::model::{JobId, Millis, StateSet, TaskState};
 
 #[derive(Args, Clone, Debug)]
@@ -30,6 +30,9 @@ pub struct JobsArgs {
     /// Show jobs whose name contains this text
     #[arg(long, value_name = "TEXT")]
     name: Option<String>,
+    /// Show jobs, also finished ones, whose name, command or project has each of these words
+    #[arg(long, value_name = "WORDS", allow_hyphen_values = true)]
+    search: Option<String>,
     /// Also show the jobs that finished since a duration ago (1h), a time of day (09:00) or a date (2026-01-31)
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
@@ -52,7 +55,7 @@ pub async fn run(args: JobsArgs, session: &mut Session<'_>) -> Result<(), Failur
         },
         queue: args.queue,
         name: args.name,
-        finished: args.all || since.is_some(),
+        finished: args.all || since.is_some() || args.search.is_some(),
         limit: args.limit,
         before: None,
         since,
@@ -61,14 +64,20 @@ pub async fn run(args: JobsArgs, session: &mut Session<'_>) -> Result<(), Failur
         || filter.user.is_some()
         || filter.queue.is_some()
         || filter.name.is_some()
+        || args.search.is_some()
         || since.is_some();
     args.watch
         .run(session, async |session| {
-            let mut page = session.api.jobs(filter.clone(), session.consistency).await?;
+            let text = args.search.as_deref();
+            let mut page =
+                search::jobs(session.api, filter.clone(), text, session.consistency).await?;
             // Older controllers ignore `since`.
             page.jobs.retain(|job| job.completed_at.is_none_or(|at| Some(at) >= since));
-            session.screen.show(&page.jobs, |screen| table(&page.jobs, screen))?;
-            note_omissions(&page, session);
+            session.screen.show(&page.jobs, |screen| match text {
+                Some(_) if !screen.is_wide() => matches(&page.jobs, screen),
+                Some(_) | None => table(&page.jobs, screen),
+            })?;
+            note_omissions(&page, filter.limit, session);
             if is_filtered { Ok(()) } else { check_all_found(&filter.ids, &page) }
         })
         .await
@@ -88,11 +97,28 @@ fn check_all_found(ids: &[JobId], page: &JobPage) -> Result<(), Failure> {
     }
 }
 
-fn note_omissions(page: &JobPage, session: &mut Session<'_>) {
-    if page.next.is_some() {
-        let shown = page.jobs.len();
-        session.screen.note(format!("(showing the newest {shown} jobs; use -n to show more)"));
-    }
+fn note_omissions(page: &JobPage, limit: u32, session: &mut Session<'_>) {
+    let Some(oldest) = page.next else { return };
+    let shown = page.jobs.len();
+    session.screen.note(match shown < limit as usize {
+        true => {
+            format!("(jobs before {oldest} were not read; narrow the list with --me or --name)")
+        }
+        false => format!("(showing the newest {shown} jobs; use -n to show more)"),
+    });
+}
+
+/// Draws the table of a search, which has the fields that were searched.
+fn matches(jobs: &[JobView], screen: &Screen<'_>) -> String {
+    Table::new(jobs)
+        .column(">ID", |job| job.job_id)
+        .column("~NAME", |job| &job.name)
+        .column("~USER", |job| &job.user)
+        .column("STATE", |job| Cell::state(job.status))
+        .column("SUBMITTED", |job| screen.time(job.submitted_at))
+        .column("~PROJECT", |job| Cell::optional(job.project.as_ref()))
+        .column("~COMMAND", |job| Cell::optional(job.command.as_ref()))
+        .draw(screen)
 }
 
 pub fn table(jobs: &[JobView], screen: &Screen<'_>) -> String {
@@ -113,6 +139,9 @@ pub fn table(jobs: &[JobView], screen: &Screen<'_>) -> String {
         .column(">MEMORY", |job| Cell::optional(Some(job.memory).filter(|it| it.0 > 0)))
         .column(">LIMIT", |job| Cell::optional(job.time_limit_ms.map(Millis)))
         .column("SUBMITTED", |job| screen.time(job.submitted_at))
+        .when(screen.is_wide() && jobs.iter().any(|job| job.command.is_some()))
+        .column("~PROJECT", |job| Cell::optional(job.project.as_ref()))
+        .column("~COMMAND", |job| Cell::optional(job.command.as_ref()))
         .draw(screen)
 }
 

@@ -4,9 +4,12 @@ use clap::Args;
 
 use crate::job::submit::{self, Prepared, SendArgs};
 use crate::{Failure, Session};
-use drigs_client::api::{BlobFilter, TargetRef};
-use drigs_client::spec::{Rerun, SpecFlags};
-use drigs_core::model::BlobKind;
+use drigs_client::api::{ApiError, BlobFilter, ErrorKind, TargetRef};
+use drigs_client::spec::{Checkpoints, Rerun, SpecFlags};
+use drigs_core::model::{
+    BlobKind,
+    submit_context::{REDACTED, SUBMIT_DIR},
+};
 
 #[derive(Args, Clone, Debug)]
 #[command(override_usage = "drigs rerun [OPTIONS] JOB [-- COMMAND [ARG]…]", after_help = EXAMPLES)]
@@ -17,6 +20,9 @@ pub struct RerunArgs {
     /// Command to run instead of the original
     #[arg(value_name = "COMMAND", last = true)]
     words: Vec<String>,
+    /// Continue from the job's checkpoint, artifacts and results. The original keeps its own
+    #[arg(long)]
+    resume: bool,
     #[command(flatten)]
     send: SendArgs,
     #[command(flatten)]
@@ -29,6 +35,7 @@ Examples:
   drigs rerun 12.3 --sweep seed=1,2,3      task 3's parameters, with three seeds
   drigs rerun 12 -- python eval.py
   drigs rerun 12 --project                 the same settings, with the code in this directory
+  drigs rerun 12 --project --resume        the same, from the last checkpoint of job 12
 
 The new job has the uploaded files, package versions, dataset versions and settings of the original,
 but not its dependencies, begin time or hold.";
@@ -40,7 +47,9 @@ pub async fn run(mut args: RerunArgs, session: &mut Session<'_>) -> Result<(), F
     changes.command = Some(args.words).filter(|words| !words.is_empty());
     let rerun = Rerun { original: &original.spec, task: args.target.index() };
     let mut warnings = args.spec.warnings();
-    warnings.extend(rerun.separate_checkpoints(&mut changes, args.send.fix_key()));
+    let checkpoints = Checkpoints::list(api, job, rerun, session.consistency).await?;
+    let separated = rerun.separate_checkpoints(&mut changes, args.send.fix_key());
+    warnings.extend(checkpoints.unused().or(separated).filter(|_| !args.resume));
     let draft = rerun.draft(changes)?;
     if draft.remote.files.is_some() {
         let stored = api.list_blobs(BlobFilter::new(job, BlobKind::Files), session.consistency);
@@ -49,6 +58,11 @@ pub async fn run(mut args: RerunArgs, session: &mut Session<'_>) -> Result<(), F
                 "the files of job {job} have expired or were deleted; to upload them again, add --project or --files"
             )));
         }
+    } else if original.spec.env.get(SUBMIT_DIR).is_some_and(|it| it == REDACTED) {
+        return Err(ApiError::new(ErrorKind::Denied, format!(
+            "job {job} belongs to {}, and its variables and submitted files are private; submit a job of your own, with `--input {job}` for its artifacts",
+            original.job.user
+        )).into());
     } else if !original.spec.has_files() && draft.files.is_empty() && !draft.is_project() {
         session.screen.note(format!(
             "drigs: warning: job {job} uploaded no files, so the new job runs the code as it is now"
@@ -56,6 +70,9 @@ pub async fn run(mut args: RerunArgs, session: &mut Session<'_>) -> Result<(), F
     }
     let mut prepared = Prepared::repeated(draft, &session.screen)?;
     rerun.complete(&mut prepared.spec)?;
+    if args.resume {
+        warnings.extend(checkpoints.resume(rerun, &mut prepared.spec)?);
+    }
     if let Some(path) = rerun.script_path(&prepared.spec)
         && (prepared.has_files() || !original.spec.has_files())
     {

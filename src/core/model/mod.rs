@@ -83,7 +83,8 @@ pub use self::jobs::key::IdempotencyKey;
 pub use self::jobs::project::{
     DependencyFormat, Environment, GitHistory, GitState, GitTag, LockTool, PackageManager, Project,
 };
-pub use self::jobs::remote::{Input, Remote, Service};
+pub use self::jobs::readers::Readers;
+pub use self::jobs::remote::{Input, Remote, Resume, Service};
 pub use self::jobs::sleep::Sleep;
 pub use self::jobs::spec::ShortSpec;
 pub use self::jobs::spec::{

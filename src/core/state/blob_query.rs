@@ -3,8 +3,8 @@
 use std::ops::RangeInclusive;
 
 use crate::model::{
-    AttemptId, BlobKey, BlobKind, BlobRef, Bytes, Downloads, Input, InputTree, JobId, Remote,
-    Sort as _, TaskId, TreeRef, UserName, WorkerId,
+    AttemptId, BlobKey, BlobKind, BlobRef, Bytes, Downloads, Input, InputTree, JobId, Readers,
+    Remote, Sort as _, TaskId, TreeRef, UserName, WorkerId,
 };
 use crate::state::{Rejection, State};
 
@@ -65,20 +65,47 @@ impl State {
         self.blob_index.users.iter().map(|(user, trees)| (user, trees.total()))
     }
 
-    /// Returns an unfinished job that takes the artifacts of `job` as input.
+    /// Returns an unfinished job that takes the artifacts of `job` as input, and may still read them.
     pub(super) fn consumer_of(&self, job: JobId) -> Option<JobId> {
-        self.indexes.consumers.get(&job)?.first().copied()
+        let may_read = |id: &JobId| self.jobs.get(id).is_none_or(|it| self.may_take(job, &it.user));
+        self.indexes.consumers.get(&job)?.iter().copied().find(may_read)
+    }
+
+    /// Whether `user` may have the stored data of `job` as an input.
+    fn may_take(&self, job: JobId, user: &UserName) -> bool {
+        self.blobs_of(job, None).next().is_none_or(|(_, it)| it.owner == *user)
+            || self.is_reader(job, user)
+    }
+
+    /// Returns the trees of another user's job that `user` may read.
+    #[doc(hidden)]
+    pub fn granted_trees(&self, job: JobId, user: &UserName) -> Vec<&BlobRef> {
+        let kinds = Readers::KINDS.into_iter().filter(|_| self.is_reader(job, user));
+        kinds.flat_map(|kind| self.blobs_of(job, Some(kind))).map(|(_, blob)| blob).collect()
+    }
+
+    /// Returns the trees of other users that the unfinished `job` may download as inputs.
+    #[doc(hidden)]
+    pub fn granted_inputs(&self, job: JobId) -> Vec<&BlobRef> {
+        let Some(job) = self.jobs.get(&job) else { return Vec::new() };
+        let granted =
+            job.spec.remote().inputs.iter().filter(|it| self.is_reader(it.job, &job.user));
+        let blobs = granted.flat_map(|it| self.latest_blobs(it.job, it.task, BlobKind::Artifacts));
+        blobs.map(|(_, blob)| blob).filter(|it| it.owner != job.user).collect()
     }
 
     /// Returns the inputs and the checkpoints that `worker` must download before it starts `attempt`.
     ///
     /// # Errors
-    /// The attempt is not assigned to the worker, or its inputs are missing or too many.
+    /// The attempt is not assigned to the worker, or its inputs are missing, private or too many.
     pub fn downloads(&self, attempt: AttemptId, worker: WorkerId) -> Result<Downloads, Rejection> {
         let (node, job) =
             self.assigned_node(attempt, worker).ok_or(Rejection::StaleAttempt(attempt))?;
         let mut inputs = Vec::new();
         for input in &job.spec.remote().inputs {
+            if !self.may_take(input.job, &job.user) {
+                return Err(Rejection::InputOfOthers(input.job));
+            }
             let found = self.input_blobs(input)?;
             if inputs.len() + found.len() > Input::MAX_TREES {
                 return Err(Rejection::TooManyInputs(Input::MAX_TREES));

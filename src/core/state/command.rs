@@ -9,8 +9,8 @@ use crate::level::{
     BATCH_LEVEL, CANCEL_BY_STATE, CHECKPOINT_SIGNALS, CLOCK_RESET_LEVEL, CONTAINER_OPTIONS,
     ENVIRONMENTS_LEVEL, EXACT_RESULTS_LEVEL, EXPIRY_EVENTS, GANGS, LAB_LEVEL, OOM_CAUSES,
     OVERLAP_LEVEL, PROJECTS_LEVEL, PROTECTION_LEVEL, REBUILDS_LEVEL, REMOTE_LEVEL,
-    RESTRICTED_QUEUES, RULES, SERVING_LEVEL, SHARED_CLUSTER_LEVEL, STAGES_LEVEL, SUBMODULES_LEVEL,
-    TOKENS, USABLE_GPUS_LEVEL, WEBHOOK_FORMATS, WORKER_FAULTS_LEVEL, WRITE_KEYS,
+    RESTRICTED_QUEUES, RESUME_AND_GRANTS, RULES, SERVING_LEVEL, SHARED_CLUSTER_LEVEL, STAGES_LEVEL,
+    SUBMODULES_LEVEL, TOKENS, USABLE_GPUS_LEVEL, WEBHOOK_FORMATS, WORKER_FAULTS_LEVEL, WRITE_KEYS,
 };
 use crate::model::{
     AttemptId, AttemptStage, Backend, BlobChange, Bytes, Capabilities, DatasetChange, Ending,
@@ -240,6 +240,13 @@ pub enum Command {
     RemoveUser {
         user: UserName,
     },
+    /// Adds `reader` to the [`Readers`](crate::model::Readers) of a job of `owner`, or removes it.
+    SetReader {
+        job: JobId,
+        owner: UserName,
+        reader: UserName,
+        allow: bool,
+    },
     /// Lets a job run on workers that lack its datasets; see [`Job::fallback`](crate::model::Job::fallback).
     EndDataWait {
         job: JobId,
@@ -395,6 +402,7 @@ impl Command {
             | Command::RecordSilence { .. } => WORKER_FAULTS_LEVEL,
             Command::ReleasePart { .. } => OVERLAP_LEVEL,
             Command::SetStage { .. } | Command::RecordDeletion { .. } => STAGES_LEVEL,
+            Command::SetReader { .. } => RESUME_AND_GRANTS,
             Command::RecordExpiry { .. } => EXPIRY_EVENTS,
             Command::CancelInStates { .. } => CANCEL_BY_STATE,
             Command::UpdateJob { update, .. } if update.changes_description() => {
@@ -439,6 +447,7 @@ pub fn spec_level(spec: &JobSpec) -> u32 {
         (SHARED_CLUSTER_LEVEL, spec.notify.is_some()),
         (BATCH_LEVEL, spec.batch.is_some()),
         (PROJECTS_LEVEL, spec.project.is_some()),
+        (RESUME_AND_GRANTS, spec.remote().resume.is_some() || spec.remote().optional_artifacts),
         (SUBMODULES_LEVEL, spec.project().has_submodules()),
         (
             ENVIRONMENTS_LEVEL,

@@ -167,7 +167,9 @@ pub enum Rejection {
     ArtifactsGone(JobId),
     #[error("--input: job {0} was submitted without --artifacts, so it stores no results")]
     NoArtifacts(JobId),
-    #[error("--input: job {0} belongs to another user; only your own jobs can be inputs")]
+    #[error(
+        "--input: job {0} belongs to another user, and is private; its owner can let you read it with `drigs grant {0} USER`"
+    )]
     InputOfOthers(JobId),
     #[error(
         "--input selects the artifacts of more than {0} tasks and nodes; use smaller arrays, or select tasks with JOB.TASK"

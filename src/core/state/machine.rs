@@ -9,7 +9,7 @@ use crate::level::FIRST_LEVEL;
 use crate::model::{
     Account, AttemptUsage, BlobKey, BlobRef, ClusterEvent, DatasetId, DatasetRecord, Destination,
     IdempotencyKey, IndexSet, Job, JobId, Lab, MachineRecord, Millis, Notification, OutboxKey,
-    PastUsage, Queue, QueueName, Removal, Rules, Secret, SecretId, ShareKey, Task, TaskId,
+    PastUsage, Queue, QueueName, Readers, Removal, Rules, Secret, SecretId, ShareKey, Task, TaskId,
     Timestamp, Token, TokenName, Usage, UserName, Worker, WorkerId, is_default,
 };
 use crate::state::{Change, KeyUse, Table, blob_index::BlobIndex, feed::Feed, indexes::Indexes};
@@ -129,6 +129,10 @@ pub struct Counters {
     pub deleted_jobs: IndexSet,
     #[serde(default, skip_serializing_if = "is_default")]
     pub lab: Lab,
+    /// The jobs that have readers.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[doc(hidden)]
+    pub readers: BTreeMap<JobId, Readers>,
     /// The model names that stay with their users, each with its last job.
     #[serde(default, skip_serializing_if = "is_default")]
     pub model_owners: BTreeMap<String, (UserName, JobId)>,

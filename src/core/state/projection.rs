@@ -138,6 +138,10 @@ impl State {
                 let event = if *asleep { "SLEEP" } else { "WAKE" };
                 job(event, *id, format!("job {id}, {}", counted(tasks.len(), "task")))
             }
+            Command::SetReader { job: id, reader, allow, .. } => {
+                let event = if *allow { "GRANTED" } else { "REVOKED" };
+                job(event, *id, format!("job {id}, read access for {reader}"))
+            }
             Command::PutQueue { name, .. } => Note::new("QUEUE", format!("queue {name}")),
             Command::ChangeRules(change) => Note::new("RULES", rule(change)),
             Command::ChangeTokens(change) => Note::new("TOKEN", token(change)),

@@ -1,6 +1,8 @@
 //! The reasons for rejecting job updates, queue changes and dependencies on tasks.
 
-use crate::model::{Condition, JobId, Millis, QueueName, SpecError, TaskId, UserName, WorkerName};
+use crate::model::{
+    Condition, JobId, Millis, QueueName, Readers, Resume, SpecError, TaskId, UserName, WorkerName,
+};
 
 /// The reason for rejecting a request that contains an invalid value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -101,6 +103,20 @@ pub enum Conflict {
         "queue `default` cannot be deleted, because jobs that name no queue use it; close it with `drigs queue-set default --close`"
     )]
     DefaultQueue,
+    #[error(
+        "--resume: you have no stored checkpoint of {0}; a job stores them with --checkpoint-sync, and they expire with its other data"
+    )]
+    NoCheckpoint(Resume),
+    #[error(
+        "--resume would copy the checkpoints of more than {} tasks and nodes; select fewer tasks with --array",
+        Resume::MAX_CHECKPOINTS
+    )]
+    TooManyCheckpoints,
+    #[error(
+        "{owner} has reached the limit of {} grants; end some, such as the oldest with `drigs revoke {oldest}`",
+        Readers::MAX_PER_OWNER
+    )]
+    TooManyReaders { owner: UserName, oldest: JobId },
     #[error("dataset {dataset} is used by job {job}; wait for the job or cancel it")]
     DatasetInUse { dataset: String, job: JobId },
     #[error(

@@ -34,7 +34,7 @@ pub struct Subjects {
     worker: String,
     /// The leader, and another voter if there is one.
     voters: Option<(u64, u64)>,
-    /// Releases up to 0.5.0 lack that call.
+    /// Releases up to 0.5.0 lack that call, and `SetReader`.
     resets_time: bool,
 }
 
@@ -121,6 +121,8 @@ impl Subjects {
             Case { before: vec![login], ..case(removal, [new_login]) },
         ];
         cases.extend(self.resets_time.then(|| case(Call::ResetTime {}, [])));
+        let reader = |allow| Call::SetReader { job: self.waiting, reader: "*".into(), allow };
+        cases.extend(self.resets_time.then(|| case(reader(true), [reader(false)])));
         let transfer =
             |to| Call::ActOnMembers { action: MemberAction::TransferLeader { to: Some(to) } };
         cases.extend(self.voters.map(|(leader, other)| case(transfer(other), [transfer(leader)])));

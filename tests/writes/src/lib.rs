@@ -156,6 +156,8 @@ impl Cluster {
                 .iter()
                 .map(|it| format!("job {} {} priority {}", it.job_id, it.status, it.priority)),
         );
+        let granted = jobs.jobs.iter().filter(|it| !it.readers.is_empty());
+        lines.extend(granted.map(|it| format!("readers of job {}", it.job_id)));
         lines.extend(drained.map(|it| format!("drain of {}", it.name)));
         lines.extend(queues.iter().map(|it| format!("queue {}", it.name)));
         lines.extend(logins.map(|it| format!("token {}", it.name)));

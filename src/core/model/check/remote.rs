@@ -33,6 +33,9 @@ impl JobSpec {
                 "checkpoint sync requires checkpoints to be enabled",
             );
         }
+        if remote.resume.is_some() && !remote.checkpoint_sync {
+            return invalid("checkpoint_sync", "--resume requires --checkpoint-sync");
+        }
         check_list("artifacts", &remote.artifacts, MAX_ENTRIES)?;
         remote.artifacts.iter().try_for_each(|path| check_relative_path("artifacts", path))?;
         check_list("inputs", &remote.inputs, MAX_ENTRIES)?;

@@ -8,6 +8,7 @@ pub(super) mod job;
 pub(super) mod key;
 pub mod path_pattern;
 pub(super) mod project;
+pub(super) mod readers;
 pub(super) mod remote;
 pub(super) mod sleep;
 pub(super) mod spec;

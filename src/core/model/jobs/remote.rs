@@ -31,6 +31,21 @@ pub struct Remote {
     /// Whether the job was started by `drigs shell`, which attaches a terminal to it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub interactive: bool,
+    /// Whether the job succeeds although a path in `artifacts` does not exist.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub optional_artifacts: bool,
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub resume: Option<Resume>,
+}
+
+/// The job whose checkpoints a new job starts with. They are copied at submission, so the two jobs are independent afterwards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Resume {
+    pub job: JobId,
+    /// The task that all new tasks continue. If `None`, each continues the task with its own index.
+    pub task: Option<u32>,
 }
 
 /// Artifacts of another job that are downloaded before this job starts. Written as `JOB[.TASK][:PATH][=DIR]`.
@@ -104,6 +119,8 @@ pub(crate) static EMPTY: Remote = Remote {
     ports: Vec::new(),
     service: None,
     interactive: false,
+    optional_artifacts: false,
+    resume: None,
 };
 
 impl Remote {
@@ -156,6 +173,18 @@ impl Input {
             true => format!("{base}/{}", key.task),
             false => base,
         }
+    }
+}
+
+impl Resume {
+    /// Maximum number of checkpoints that one submission copies. Each task and node has one.
+    pub const MAX_CHECKPOINTS: usize = 10_000;
+}
+
+impl fmt::Display for Resume {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.job)?;
+        self.task.iter().try_for_each(|task| write!(f, ".{task}"))
     }
 }
 

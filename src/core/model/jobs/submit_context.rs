@@ -189,14 +189,25 @@ impl JobSpec {
     /// Removes all that is private: the command, the environment, the files and the parameters.
     #[doc(hidden)]
     pub fn redact(&mut self) {
+        self.redact_for_reader();
         self.env.values_mut().for_each(|value| REDACTED.clone_into(value));
         // A script's text, with the variables that it sets, is part of the command.
         self.command = vec![REDACTED.to_owned()];
-        (self.files, self.sweep, self.notify, self.project) = (None, None, None, None);
+        (self.sweep, self.project) = (None, None);
         if let Some(batch) = &mut self.batch {
             batch.stdio = Default::default();
             batch.annotations.clear();
         }
+    }
+
+    /// Removes what stays private from a job's [`Readers`](crate::model::Readers): its variables, files and mail addresses.
+    #[doc(hidden)]
+    pub fn redact_for_reader(&mut self) {
+        // The script's path is part of the command.
+        for (_, value) in self.env.iter_mut().filter(|(name, _)| *name != SCRIPT) {
+            REDACTED.clone_into(value);
+        }
+        (self.files, self.notify) = (None, None);
         if let Some(remote) = &mut self.remote {
             remote.files = None;
         }

@@ -186,6 +186,10 @@ fn describe_finished(
         Some(first) if index.is_none() && job.spec.tasks() > 1 => {
             format!("finished; task {} failed first: {}", first.index, first.ending)
         }
+        // Its reason is `EXIT`, although the command exited with 0.
+        Some(failure) if failure.ending.lacks_results() => {
+            format!("failed: {}", failure.ending.message.as_deref().unwrap_or_default())
+        }
         Some(failure) => format!("finished: {}", failure.ending),
         None => String::from("finished; run `drigs inspect` for details"),
     };

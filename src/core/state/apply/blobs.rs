@@ -8,7 +8,7 @@ use crate::model::{
 use crate::state::{Outcome, Rejection, State};
 
 /// Maximum number of stored uploads other than logs. Every controller keeps their records in memory.
-const MAX_UPLOADS: usize = 400_000;
+pub(super) const MAX_UPLOADS: usize = 400_000;
 /// Maximum number of stored logs. Beyond it, a new log evicts an old one.
 const MAX_LOGS: usize = 100_000;
 /// Maximum number of uploads that one command deletes, so that a large array cannot stall the Raft log.
@@ -75,6 +75,9 @@ impl State {
             key,
             BlobRef { owner, tree, at: self.now(), sequence, complete, array, worker },
         );
+        if kind == BlobKind::Checkpoint && self.job(key.job)?.spec.remote().resume.is_some() {
+            self.drop_unused_copies(attempt.task);
+        }
         let hold = self.job(key.job)?.hold.as_ref();
         if kind == BlobKind::Artifacts
             && self.counters.feature_level >= PROTECTION_LEVEL

@@ -73,6 +73,7 @@ impl State {
         job.blockers = blockers;
         self.indexes.marked.extend(failed.map(|_| id));
         self.reference_files(id, &job);
+        self.copy_checkpoints(id, &job.spec);
         let awaited: Vec<JobId> = job.waits_for.keys().copied().collect();
         self.put_job(id, job);
         let mut events = vec![Event::JobSubmitted(id)];
@@ -513,6 +514,7 @@ impl State {
             .try_for_each(|dependency| self.check_dependency(dependency.job))?;
         self.check_stored_files(spec, user)?;
         self.check_datasets(spec, user)?;
+        self.check_resume(spec, user)?;
         self.check_remote(spec.remote(), user)
     }
 

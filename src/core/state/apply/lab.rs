@@ -31,6 +31,7 @@ impl Command {
             | Command::DeleteQueue { .. }
             | Command::ChangeRules(_)
             | Command::ChangeDatasets(_)
+            | Command::SetReader { .. }
             | Command::RemoveUser { .. }
             | Command::ChangeBlobs(BlobChange::Delete { .. })
             | Command::ChangeTokens(TokenChange::Create { .. } | TokenChange::Revoke { .. })

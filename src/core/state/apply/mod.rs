@@ -15,8 +15,10 @@ mod lab;
 mod late_results;
 mod notify;
 mod queues;
+mod readers;
 mod refusals;
 mod remote;
+mod resume;
 mod rules;
 mod secrets;
 mod sleep;
@@ -129,6 +131,9 @@ impl State {
             Command::ChangeDatasets(change) => self.change_datasets(change),
             Command::ChangeLab(change) => self.change_lab(change),
             Command::RemoveUser { user } => self.remove_user_for_good(user),
+            Command::SetReader { job, owner, reader, allow } => {
+                self.set_reader(job, owner, reader, allow)
+            }
             Command::EndDataWait { job } => self.end_data_wait(job),
             Command::SetAsleep { job, tasks, asleep } => self.set_asleep(job, &tasks, asleep),
             Command::StopAsleep { attempt } => self.stop_asleep(attempt),

@@ -62,12 +62,14 @@ impl State {
         }
     }
 
-    /// Checks a request to use another job's artifacts (output files) as input. That job must belong to `user`, and must have or be
-    /// going to produce artifacts. Returns how many uploads the input will consist of: one per node of each requested task.
+    /// Checks a request to use another job's artifacts (output files) as input. `user` must own or be a reader of that job, which must
+    /// have or be going to produce artifacts. Returns how many uploads the input will consist of: one per node of each requested task.
     fn check_input(&self, input: &Input, user: &UserName) -> Result<u64, Rejection> {
         let source = self.jobs.get(&input.job);
         let stored_owner = || self.blobs_of(input.job, None).next().map(|(_, blob)| &blob.owner);
-        if source.map(|job| &job.user).or_else(stored_owner).is_some_and(|owner| owner != user) {
+        if source.map(|job| &job.user).or_else(stored_owner).is_some_and(|owner| owner != user)
+            && !self.is_reader(input.job, user)
+        {
             return Err(Rejection::InputOfOthers(input.job));
         }
         if let Some(source) = source {

@@ -110,6 +110,7 @@ fn remove_from_counters(counters: &mut Counters, user: UserName, at: Timestamp) 
     let Counters {
         rules: Rules { users, bookings, settings, policy: _ },
         model_owners,
+        readers,
         removed_users,
         workers_registered,
         now: _,
@@ -148,6 +149,10 @@ fn remove_from_counters(counters: &mut Counters, user: UserName, at: Timestamp) 
     } = settings;
     users.remove(&user);
     user_storage_quotas.remove(&user);
+    readers.retain(|_, it| {
+        it.users.remove(&user);
+        it.owner != user && !it.users.is_empty()
+    });
     bookings.retain(|_, it| !(it.users.remove(&user) && it.users.is_empty()));
     // Others may still call these models, so the names do not pass on either.
     for (owner, _) in model_owners.values_mut().filter(|(owner, _)| *owner == user) {

@@ -240,6 +240,10 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
         "blob" => Command::ChangeBlobs(blob_change(&mut words, state)),
         "dataset" => Command::ChangeDatasets(dataset_change(&mut words, state)),
         "remove-user" => Command::RemoveUser { user: words.next().into() },
+        verb @ ("grant" | "ungrant") => {
+            let (job, owner, reader) = (words.parse(), words.next().into(), words.next().into());
+            Command::SetReader { job, owner, reader, allow: verb == "grant" }
+        }
         "end-data-wait" => Command::EndDataWait { job: words.parse() },
         verb @ ("sleep" | "wake") => {
             Command::SetAsleep { job: words.parse(), tasks: words.parse(), asleep: verb == "sleep" }
@@ -411,6 +415,10 @@ fn job_option(spec: &mut JobSpec, word: &str, words: &mut Words) {
         "input" => {
             let (job, task) = (words.parse(), words.take("task").then(|| words.parse()));
             spec.remote_mut().inputs.push(Input { job, task, path: None, dest: None });
+        }
+        "resume" => {
+            let (job, task) = (words.parse(), words.take("task").then(|| words.parse()));
+            spec.remote_mut().resume = Some(crate::model::Resume { job, task });
         }
         "secret" => spec.remote_mut().secrets.push(words.parse()),
         "service" => spec.remote_mut().service.get_or_insert_default().name = words.parse(),

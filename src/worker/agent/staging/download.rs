@@ -185,10 +185,15 @@ impl Download {
         let mut task_dir = None;
         if is_new && !spec.uses_container() {
             let cluster = self.client.cluster_id().await.map_err(blob::Error::from)?;
-            let name = TaskDir::name(&cluster, attempt.task);
+            let inherited = match remote.resume {
+                Some(_) => Box::pin(self.earlier_task_dir(owner)).await?,
+                None => None,
+            };
+            let names =
+                Vec::from_iter(inherited.into_iter().chain(TaskDir::names(&cluster, attempt.task)));
             let (data, target) = (self.dir.clone(), target.clone());
             let claim = move || {
-                let claimed = TaskDir::claim(&name, &data, &target, (&mut plan, &mut directories));
+                let claimed = TaskDir::claim(&names, &data, &target, (&mut plan, &mut directories));
                 claimed.map(|(dir, is_new)| (Some(dir), is_new, plan, directories))
             };
             (task_dir, is_new, plan, directories) =
@@ -264,6 +269,17 @@ impl Download {
             _task_dir: task_dir,
             dataset_locks,
         })
+    }
+
+    /// Returns the name of the [`TaskDir`] in which the task's snapshot was saved. Checkpoints record their own absolute paths, so
+    /// a job that resumes another needs the same directory.
+    async fn earlier_task_dir(&self, owner: Option<&str>) -> anyhow::Result<Option<String>> {
+        let find = async {
+            let stored = self.client.downloads().await.map_err(blob::Error::from)?.checkpoints;
+            let Some(snapshot) = stored.first() else { return Ok(None) };
+            TaskDir::name_in(&Tree::open(&self.store(owner), snapshot.root).await?).await
+        };
+        find.await.context("cannot read the job's checkpoint")
     }
 
     async fn restore_outputs(

@@ -32,6 +32,8 @@ pub struct Plan {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alias: Option<PathBuf>,
     pub artifacts: Vec<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub optional_artifacts: bool,
     /// The host path of the checkpoint directory, if checkpoints are uploaded.
     pub checkpoint_dir: Option<PathBuf>,
     /// This worker's index among the attempt's nodes.
@@ -122,6 +124,7 @@ impl Plan {
             working_dir,
             alias,
             artifacts,
+            optional_artifacts: remote.optional_artifacts,
             checkpoint_dir: None,
             node: *node,
             nodes: *nodes,

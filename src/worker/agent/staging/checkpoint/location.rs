@@ -12,12 +12,13 @@ use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::manifest::Location;
+use super::manifest::{Location, Manifest};
 use crate::agent::staging::plan::{Directories, Plan};
 use crate::data::attempt_dir::{
     self, AttemptDir, CHECKPOINTS, DataDir, KEEP, allow_traversal, create_private,
 };
-use drigs_core::model::{Millis, TaskId};
+use drigs_client::blob::{self, Tree};
+use drigs_core::model::{AttemptId, Millis, TaskId};
 
 /// A directory that every machine has, and every worker can write to.
 const SHARED_ROOT: &str = "/var/tmp";
@@ -29,9 +30,12 @@ const ATTEMPT: &str = "attempt";
 const SETUP_FILE: &str = "checkpoint-sync.json";
 /// Another process can remove a [`TaskDir`] between its creation and its locking.
 const MAX_TRIES: u32 = 5;
+/// Number of names that a task has for its directory.
+const NAMES: u32 = 16;
 
 /// A directory whose path depends only on the cluster and the task: `/var/tmp/drigs-job-12.0-CLUSTER`. It holds the default
-/// checkpoint directory, and a link to the attempt's directory.
+/// checkpoint directory, and a link to the attempt's directory. A task that resumes another takes that task's path, unless it is
+/// in use on the machine.
 ///
 /// It is a real directory if `/var/tmp` is on the file system of the data directory, because Lightning resolves links. Otherwise it
 /// is a link into the data directory. Workers that share a machine share it, and hold a shared `flock` while they use it. That also
@@ -83,19 +87,39 @@ impl Setup {
 }
 
 impl TaskDir {
-    pub fn name(cluster: &str, task: TaskId) -> String {
-        format!("{PREFIX}{task}-{:.10}", blake3::hash(cluster.as_bytes()).to_hex().as_str())
+    /// Returns the task's name for its directory, and then those for when a task that resumes it has taken that name.
+    pub fn names(cluster: &str, task: TaskId) -> impl Iterator<Item = String> + use<> {
+        let name =
+            format!("{PREFIX}{task}-{:.10}", blake3::hash(cluster.as_bytes()).to_hex().as_str());
+        (1..=NAMES).map(move |it| if it == 1 { name.clone() } else { format!("{name}-{it}") })
     }
 
-    /// Changes a plan whose checkpoint directory is inside the attempt's directory to use the task directory `name`. Also returns
-    /// whether the checkpoint directory is new. Blocks.
+    /// Returns the name of the task directory in which `snapshot` was saved, if it was.
+    pub async fn name_in(snapshot: &Tree) -> blob::Result<Option<String>> {
+        let path = Manifest::read(snapshot).await?.location.map(|it| it.path).unwrap_or_default();
+        let is_name = |it: &&str| {
+            it.starts_with(PREFIX)
+                && it.len() < 100
+                && it.chars().all(|c| c.is_ascii_alphanumeric() || ".-".contains(c))
+        };
+        Ok(path.split('/').find(is_name).map(str::to_owned))
+    }
+
+    /// Changes a plan whose checkpoint directory is inside the attempt's directory to use a task directory. That has the first of
+    /// `names` that no other task is using. Also returns whether the checkpoint directory is new. Blocks.
     pub fn claim(
-        name: &str,
+        names: &[String],
         data: &DataDir,
         attempt: &AttemptDir,
         (plan, directories): (&mut Plan, &mut Directories),
     ) -> io::Result<(TaskDir, bool)> {
-        let dir = TaskDir::create(Path::new(SHARED_ROOT), name, data, attempt)?;
+        let mut created =
+            names.iter().map(|it| TaskDir::create(Path::new(SHARED_ROOT), it, data, attempt));
+        let is_taken = |it: &io::Result<TaskDir>| {
+            it.as_ref().is_err_and(|it| it.kind() == ErrorKind::ResourceBusy)
+        };
+        let dir =
+            created.find(|it| !is_taken(it)).unwrap_or(Err(ErrorKind::ResourceBusy.into()))?;
         let host = plan.checkpoint_dir.clone().unwrap_or_default();
         let below = host.strip_prefix(attempt.path()).map_err(io::Error::other)?;
         let mut is_new = true;
@@ -145,6 +169,7 @@ impl TaskDir {
         }
     }
 
+    /// Fails with [`ErrorKind::ResourceBusy`] if another task has the name.
     fn create(
         root: &Path,
         name: &str,
@@ -154,9 +179,14 @@ impl TaskDir {
         let (shared, own) = (root.join(name), data.root().join(OWN_ROOT).join(name));
         let disk = |path: &Path| fs::metadata(path).map(|it| it.dev()).ok();
         let is_same_attempt = |other: &Path| other.file_name() == attempt.path().file_name();
+        let is_other_task = |other: &Path| task_of(other) != task_of(attempt.path());
+        let stays = |other: &Path| match is_other_task(other) {
+            true => is_needed(other),
+            false => is_same_attempt(other) && other.exists(),
+        };
         let try_once = || {
             for path in [&shared, &own] {
-                remove_unless(path, &|other| is_same_attempt(other) && other.exists());
+                remove_unless(path, &stays);
             }
             // If these fail, the job gets the path `own`, and a notice if that differs from its earlier path.
             if disk(root) == disk(data.root()) {
@@ -169,11 +199,12 @@ impl TaskDir {
             }
             let dir = TaskDir::hold(if is_ours(&shared) { &shared } else { &own })?;
             let link = dir.path.join(ATTEMPT);
-            if link.read_link().is_ok_and(|other| !is_same_attempt(&other)) {
+            if link.read_link().is_ok_and(|it| !is_same_attempt(&it) && !is_other_task(&it)) {
                 fs::remove_file(&link)?;
             }
             match symlink(attempt.path(), &link) {
                 Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
+                Err(_) if is_other_task(&link.read_link()?) => Err(ErrorKind::ResourceBusy.into()),
                 Ok(()) | Err(_) => Ok(dir),
             }
         };
@@ -206,12 +237,18 @@ pub fn sweep(data: &DataDir) {
     sweep_in(Path::new(SHARED_ROOT));
 }
 
+/// Whether the attempt with this directory is running, or has files that are stored nowhere else.
+fn is_needed(attempt: &Path) -> bool {
+    let data = DataDir::at(attempt.ancestors().nth(2).unwrap_or(attempt));
+    let finished = data.finished().join(attempt.file_name().unwrap_or_default());
+    attempt.try_exists().unwrap_or(true) || finished.join(KEEP).exists()
+}
+
+fn task_of(attempt: &Path) -> Option<TaskId> {
+    Some(attempt.file_name()?.to_str()?.parse::<AttemptId>().ok()?.task)
+}
+
 fn sweep_in(root: &Path) {
-    let is_needed = |attempt: &Path| {
-        let data = DataDir::at(attempt.ancestors().nth(2).unwrap_or(attempt));
-        let finished = data.finished().join(attempt.file_name().unwrap_or_default());
-        attempt.try_exists().unwrap_or(true) || finished.join(KEEP).exists()
-    };
     for entry in fs::read_dir(root).into_iter().flatten().flatten() {
         if entry.file_name().as_encoded_bytes().starts_with(PREFIX.as_bytes()) {
             remove_unless(&entry.path(), &is_needed);
@@ -304,6 +341,24 @@ mod tests {
         assert!(create_dir(&second.path.join(CHECKPOINTS), 0o700).unwrap());
         second.release(&next, true);
         assert!(next.path().join(CHECKPOINTS).exists() && !root.path().join(NAME).exists());
+    }
+
+    #[test]
+    fn another_task_gets_the_path_only_after_its_user_has_ended() {
+        let root = tempfile::tempdir().unwrap();
+        let data = DataDir::create(&root.path().join("data")).unwrap();
+        let create = |id| TaskDir::create(root.path(), NAME, &data, &attempt(&data, id));
+        let first = create("1.0.1").unwrap();
+        fs::write(first.path.join("saved"), "").unwrap();
+        for _ in ["locked", "the worker restarts"] {
+            assert_eq!(create("2.0.1").err().unwrap().kind(), ErrorKind::ResourceBusy);
+            assert!(first.path.join("saved").exists());
+            first.lock.unlock().unwrap();
+        }
+        data.settle("1.0.1".parse().unwrap()).unwrap();
+        // A concurrent test may have forked with the refused attempt's descriptor open.
+        let second = std::iter::repeat_with(|| create("2.0.1")).take(100_000).flatten().next();
+        assert!(!second.unwrap().path.join("saved").exists());
     }
 
     #[test]

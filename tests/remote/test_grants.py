@@ -1,0 +1,101 @@
+"""A reader of a job can read that job and use it as an input, and can read nothing else and change nothing."""
+
+import json
+
+from project_helpers import ProjectTest, sh
+
+WORK = """mkdir out; head -c 3M /dev/urandom >out/big; echo $1 | tee out/name $DRIGS_CHECKPOINT_DIR/last.ckpt
+echo '{"loss": 0.125}' >$DRIGS_RESULTS_FILE"""
+
+
+class Grants(ProjectTest):
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        cls.add_worker(has_tools=False)
+        with cls.as_admin():
+            cls.cluster.drigs("settings", "set", "--private-jobs", "true")
+
+    def user(self, name, role="user"):
+        with self.as_admin():
+            return self.cluster.token(name, role)
+
+    def work(self, name, token=None):
+        self.write({"code": "private"})
+        flags = ["--files", ".", "--artifacts", "out", "--checkpoint-sync", "-e", "KEY=hunter2"]
+        job = self.cluster.submit(*flags, *sh(WORK), "sh", name, token=token)
+        self.cluster.drigs("wait", job, token=token)
+        return job
+
+    def visible(self, job, token):
+        """Returns what the user can read of a job, and checks that each refusal calls it private."""
+        found = []
+        for *command, expected in [
+            ("logs", job, "model-"),
+            ("cp", f"{job}:out/name", "-", "model-"),
+            ("cp", "--checkpoint", f"{job}:last.ckpt", "-", "model-"),
+            ("results", job, "0.125"),
+            ("inspect", job, "urandom"),
+            ("artifacts", job, "out/big"),
+        ]:
+            done = self.cluster.drigs(*command, token=token, check=False)
+            found.append(expected in done.stdout)
+            self.assertRegex(done.stdout + done.stderr, "." if found[-1] else "private", command)
+        listed = self.cluster.json("jobs", "--search", "URANDOM model-", token=token)
+        found.append(job in [it["job_id"] for it in listed])
+        found.append(self.http("GET", f"/v1/jobs/{job}/artifacts/download?path=out/name", token=token)[0] == 200)
+        (all_or_nothing,) = set(found)
+        return all_or_nothing
+
+    def test_a_grant_opens_one_job_to_one_user_until_it_is_revoked(self):
+        """masumi-network/sokosumi#4317: a reader could share a job further, and end the owner's share."""
+        cluster, bob, cy = self.cluster, self.bob, self.user("cy", "viewer")
+        job, other = self.work("model-a"), self.work("model-b")
+        self.assertFalse(self.visible(job, bob))
+        self.assertEqual(cluster.json("grant", job, "bob")["readers"], ["bob"])
+        self.assertEqual([self.visible(*it) for it in [(job, bob), (other, bob), (job, cy)]], [True, False, False])
+
+        shown = json.dumps([cluster.json("inspect", job, token=bob), self.http("GET", f"/v1/jobs/{job}", token=bob)])
+        self.assertNotRegex(shown, "hunter2|files_handle")
+        self.assertIn("private", cluster.error("rerun", job, token=bob))
+        for command in ["grant", job, "cy"], ["revoke", job], ["requeue", job], ["storage", "delete", job]:
+            self.assertIn("role admin is required", cluster.error(*command, token=bob))
+        cluster.error("cp", "--from", "code", f"{job}:code", "-", token=bob)
+
+        flags = ["--files", ".", "--input", f"{job}=in", *sh("echo got $(cat in/out/name code) $(wc -c <in/out/big)")]
+        used, late = cluster.submit(*flags, token=bob), cluster.submit("--hold", *flags, token=bob)
+        self.assertEqual(self.got(used), ["model-a private 3145728"])
+        self.assertIn("drigs grant", cluster.error("submit", "--input", other, "--", "true", token=bob))
+
+        cluster.drigs("grant", job, "--everyone")
+        self.assertTrue(self.visible(job, cy))
+        self.assertEqual(cluster.json("revoke", job)["readers"], [])
+        self.assertEqual([self.visible(job, it) for it in (bob, cy)], [False, False])
+        cluster.drigs("release", late, token=bob)
+        self.finish(late, "FAILED")
+        self.assertIn("private", cluster.drigs("explain", late, token=bob).stdout)
+
+    def test_the_deletion_of_a_user_ends_both_directions(self):
+        """Scille/parsec-cloud#334: a workspace could be shared with a revoked user."""
+        dan = self.user("dan")
+        own, theirs = self.work("model-a"), self.work("model-d", dan)
+        self.assertEqual(self.http("PUT", f"/v1/jobs/{own}/readers/dan")[0], 204)
+        self.cluster.drigs("grant", theirs, "ann", token=dan)
+        self.assertTrue(self.visible(theirs, self.ann))
+        with self.as_admin():
+            self.cluster.drigs("user", "delete", "dan", "--yes")
+        self.assertIn("no user named `dan`", self.cluster.error("grant", own, "dan"))
+        self.assertFalse(self.visible(own, self.user("dan")))
+        self.assertNotIn("model-", self.cluster.drigs("logs", theirs, check=False).stdout)
+        self.assertNotIn("readers", self.cluster.json("inspect", theirs))
+
+    def test_a_search_pages_through_commands_and_projects(self):
+        jobs = [self.cluster.submit("--hold", "--", "train", f"--lr={it % 3}", "<b>\n=1") for it in range(9)]
+        found, path = [], f"/v1/jobs?search=--LR%3D1+{self.dir.name}&limit="
+        for limit in 1, 2, 3, 100:
+            found = self.http("GET", f"{path}{limit}")[1]
+            self.assertEqual([int(it["job_id"]) for it in found], jobs[-2::-3][:limit])
+        self.assertEqual((found[0]["command"], found[0]["project"]), ("train --lr=1 <b> =1", self.dir.name))
+        self.assertEqual(self.http("GET", f"{path}1", token=self.bob)[1], [])
+        for flags in ["--search", "--lr=2"], ["-o", "wide"]:
+            self.assertRegex(self.cluster.drigs("jobs", *flags).stdout, f"{self.dir.name} +train --lr=2")
