@@ -132,13 +132,16 @@ class Packages(RealToolsTest):
         hint = "left out `corpus` .*--files corpus.*--dataset"
         self.assertRegex(self.cluster.error("run", "--files", ".", "--", "cat", "corpus/a"), hint)
         self.cluster.drigs("run", "--files", ".", "--files", "corpus", "--", "cat", "corpus/a")
-        self.assertIn("left out `corpus`, `logs` by", self.cluster.error("run", "--files", ".", "--", "false"))
+        innocent = self.cluster.error("run", "--files", ".", "--", "python3", "-c", "corpus = []; corpus[1]")
+        self.assertIn("EXIT 1 (IndexError: list index out of range)", innocent)
+        self.assertEqual(next(self.client.jobs(spec=True)).spec.more["files_left_out"], ["corpus", "logs"])
         self.cluster.run("rm", "-r", "env")
-        job = self.client.submit(["false"], files=".", idempotency_key="left-out")
+        job = self.client.submit(["cat", "logs/a"], files=".", idempotency_key="left-out")
         self.finish(job, "FAILED")
-        self.assertIn("left out `corpus`, `logs` by", self.explain(job))
+        self.assertIn("cat: logs/a: No such file or directory; the upload left out `logs` by", self.explain(job))
+        self.assertEqual(self.client.job(job).spec.more["files_left_out"], ["corpus", "logs"])
         self.write({"src/logs": ""})
-        self.assertEqual(self.client.submit(["false"], files=".", idempotency_key="left-out"), job)
+        self.assertEqual(self.client.submit(["cat", "logs/a"], files=".", idempotency_key="left-out"), job)
 
     def git(self, script):
         return self.cluster.run("sh", "-ec", f'g() {{ git -c user.name=a -c user.email=a@example.org "$@"; }}; {script}').stdout

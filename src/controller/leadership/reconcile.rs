@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{autoscaler, left_out};
+use super::{autoscaler, last_error, left_out};
 use crate::workers::lease::{Lease, Leases};
 use drigs_core::level::WORKER_FAULTS_LEVEL;
 use drigs_core::model::{
@@ -305,6 +305,7 @@ fn command_for(state: &State, worker: WorkerId, report: &AttemptReport) -> Optio
             ending.append_message("no other worker that the job may use suits either: install a build for these GPUs and drivers, or pass --min-cuda none if the job does not use that package on the GPU");
         }
     }
+    last_error::put_first(&mut ending);
     if let Some(hint) =
         state.jobs.get(&attempt.task.job).and_then(|job| left_out::hint(&job.spec, &ending))
     {

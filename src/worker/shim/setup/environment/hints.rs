@@ -2,6 +2,8 @@
 //!
 //! A hint quotes no more of the output than a module's name, because only the job's output has its secrets masked.
 
+/// For output that shows no known cause, so that any remedy would be a guess.
+const UNKNOWN: &str = "the job's output has the cause";
 const OLDER: &str = "try the Python of its time, such as --python 3.8, and if that is not enough, also --resolve-at with its date";
 
 /// Returns the hint for a build from the dependency file `file`.
@@ -29,7 +31,7 @@ pub fn find(output: &str, file: &str) -> Option<String> {
         () if has("missing on the system") => "a package needs a GPU driver or system library that this worker lacks, which the output names; choose a worker with -G, --min-cuda or -l".into(),
         () if has("noarch not loaded") => "a channel does not exist or needs credentials; correct `channels`".into(),
         () if has("Could not solve for environment specs|Error parsing MatchSpec") => "the conda packages cannot all be installed; correct the names, versions or channels that the output shows".into(),
-        () if file.ends_with(".yml") || file.ends_with(".yaml") => "the job's output has the cause; correct the file, or choose another with --project-file".into(),
+        () if file.ends_with(".yml") || file.ends_with(".yaml") => UNKNOWN.into(),
         () if has("missing an upload date|has no publish time") => "the index has no upload times, which your `exclude-newer` needs; add -e UV_EXCLUDE_NEWER=false".into(),
         () if has("unable to detect version") => "the package takes its version from Git; submit from the root of a clone, or add -e SETUPTOOLS_SCM_PRETEND_VERSION=1.0".into(),
         () if has("filtered by `exclude-newer") => "a required package or build tool is newer than --resolve-at; give a later date, or `now`".into(),
@@ -50,7 +52,7 @@ pub fn find(output: &str, file: &str) -> Option<String> {
         () if has("build backend returned an error|Failed to build") => "the project's own build, such as its setup.py, stops with an error; correct that, or choose a requirements file with --project-file".into(),
         () if has("was not found in the package registry|No candidates were found") => "a package is not in the index; correct its name, or add its index with -e UV_INDEX=URL".into(),
         () if has("No solution found") => "the requirements cannot all be met; correct them, or choose another Python with --python or another file with --project-file".into(),
-        () => "the job's output has the cause; --project-file chooses another file, and --python another Python".into(),
+        () => UNKNOWN.into(),
     })
 }
 
