@@ -21,7 +21,7 @@ from drigs.models import (
     WorkerInfo,
     WorkloadSpec,
 )
-from drigs.projects import Dataset, TaskResult
+from drigs.projects import Curve, Dataset, TaskCurves, TaskResult
 from drigs.scheduler import (
     BestFitScheduler,
     BinPackScheduler,
@@ -50,6 +50,7 @@ __all__ = [
     "ClusterState",
     "ComputeDevice",
     "Conflict",
+    "Curve",
     "DRFScheduler",
     "Dataset",
     "Denied",
@@ -80,6 +81,7 @@ __all__ = [
     "ResourceRequirements",
     "Scheduler",
     "Service",
+    "TaskCurves",
     "TaskResult",
     "TopologyAwareScheduler",
     "Unavailable",

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
+import functools
 import getpass
 import os
 import shlex
@@ -9,6 +12,7 @@ import time
 import uuid
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import datetime, timedelta
 from pathlib import Path, PurePath
 from typing import Any, cast
 from urllib.parse import quote
@@ -17,14 +21,15 @@ from drigs import laptop
 from drigs.batch import Submission, submit_all
 from drigs.context import with_context
 from drigs.download import Artifact, extract, reporting_interruption
-from drigs.errors import Invalid, JobFailed, NotFound, Unavailable, Unreachable
+from drigs.errors import DrigsError, Invalid, JobFailed, NotFound, Unavailable, Unreachable
 from drigs.login import SavedUrls, saved_login
-from drigs.models import ComputeDevice, Job, JobStatus, WorkerInfo, read
-from drigs.projects import Dataset, TaskResult, is_project, origin_of, with_project
+from drigs.models import ComputeDevice, Ended, Job, JobStatus, WorkerInfo, read
+from drigs.names import is_name, job_of, source_with_id, with_ids
+from drigs.projects import Dataset, TaskCurves, TaskResult, is_project, origin_of, with_project
 from drigs.selection import Selection
 from drigs.services import Service
-from drigs.spec import Work, command_words, job_file, with_settings
-from drigs.transport import EVENTS, QUIET, Transport, events
+from drigs.spec import Work, command_words, job_file, with_settings, with_time_texts
+from drigs.transport import EVENTS, QUIET, Query, Transport, events
 from drigs.upload import Archive, Files, Paths, StrPath, path_list
 from drigs.upload_checks import job_warnings
 
@@ -44,6 +49,9 @@ class Client:
     controller answers, each call retries for `timeout` seconds (default 30). `patience` is the older name of `timeout`.
 
     Without any URL, the client uses the settings of `drigs login`. DRIGS_PROXY names an HTTP CONNECT proxy.
+
+    Where a method takes a job, a name means your newest job of that name. A method that changes a job raises `Conflict` if the name
+    fits several.
     """
 
     #: With what `Executor` runs functions on the workers.
@@ -81,7 +89,8 @@ class Client:
         gpu_memory: str | int | None = None,
         cpus: float | None = None,
         memory: str | int | None = None,
-        time_limit: str | int | None = None,
+        time_limit: str | int | timedelta | None = None,
+        begin: str | datetime | timedelta | None = None,
         env: Mapping[str, str] | None = None,
         working_dir: str | None = None,
         container: str | None = None,
@@ -129,6 +138,8 @@ class Client:
         `project`, `project_file`, `setup`, `datasets` and `min_cuda` also work like the flags, but `[tool.drigs]` does not apply.
         `python`, `extras` and `with_packages` are `--python`, `--extra` and `--with`.
         `sweep={"lr": [0.1, 0.01]}` runs one task for each combination of values.
+
+        `begin` is the earliest start. A `datetime` without a zone is local time, but a text without one is UTC.
         """
         said = {
             "name": name,
@@ -137,6 +148,7 @@ class Client:
             "cpus": cpus,
             "memory": memory,
             "time_limit": time_limit,
+            "begin": begin,
             "env": env,
             "working_dir": working_dir,
             "container": container,
@@ -174,13 +186,16 @@ class Client:
         extra: Mapping[str, Any] | None = None,
         strict: bool = False,
         idempotency_key: str | None = None,
+        resume: bool = False,
         **changes: Any,
     ) -> str:
         """Submits a job or task again with the same files, versions and settings, and returns the new job's id.
 
         `changes` and `extra` are the settings of `submit`, except `export`. `project=True` uploads the current directory in place of
-        the original files.
+        the original files. With `resume`, the new job continues from the original's checkpoint, artifacts and results.
         """
+        # A retry by name would find the new job.
+        path = _path(self._id(job), "rerun")
         said = {name: it for name, it in {**_as_job_keys(changes), **(extra or {})}.items() if it is not None}
         env = said.pop("env", {})
         changed = with_settings({}, said)
@@ -192,7 +207,7 @@ class Client:
         if self._is_laptop:
             laptop.check_settings(changed)
         files = with_project(files, changed) if changed.get("project") else files
-        return self._send(_path(job, "rerun"), changed, files, strict, idempotency_key)
+        return self._send(path, changed, files, strict, idempotency_key, resume)
 
     def submit_many(
         self,
@@ -223,9 +238,9 @@ class Client:
             said["files"] = path_list(said["files"])
         contexts: dict[frozenset[str], dict[str, str]] = {}
         uploads: dict[str, tuple[Files | None, dict[str, Any]]] = {}
-        submissions = []
+        submissions, resolve = [], functools.cache(self._id)
         for index, work in enumerate(works):
-            job = job_file(work, said, self._is_laptop)
+            job = with_ids(job_file(work, said, self._is_laptop), resolve)
             env = job["execution"]["env"]
             # The context depends only on which variables are set.
             if (names := frozenset(env)) not in contexts:
@@ -236,6 +251,7 @@ class Client:
             if repr(files) not in uploads:
                 uploads[repr(files)] = self._uploaded(files, job, depth=1)
             submissions.append(_submission(job, *uploads[repr(files)], f"{key}/{index}"))
+        self._warn_of_earlier_attempts(source for it in submissions for source in _texts(it.job.get("inputs") or ()))
         query, headers = _submit_query(strict), {"Content-Type": "application/json"}
         return submit_all(
             submissions,
@@ -262,22 +278,33 @@ class Client:
         archive = self._archive(paths, job, depth=depth)
         return self._post_files(archive), origin_of(paths, archive.selection, job)
 
-    def _send(self, path: str, job: dict[str, Any], files: Files | Paths | None, strict: bool, key: str | None) -> str:
+    def _send(
+        self, path: str, job: dict[str, Any], files: Files | Paths | None, strict: bool, key: str | None, resume: bool = False
+    ) -> str:
+        job = with_ids(job, self._id)
+        self._warn_of_earlier_attempts(job.get("inputs"))
         uploaded, origin = self._uploaded(files, job, depth=2)
-        answer = self._post_job(path, _submission(job, uploaded, origin, key or str(uuid.uuid4())), strict)
+        answer = self._post_job(path, _submission(job, uploaded, origin, key or str(uuid.uuid4())), strict, resume)
         for warning in answer.get("warnings", ()):
             warnings.warn(f"job {answer['job_id']}: {warning}", stacklevel=3)
         return str(answer["job_id"])
 
-    def _post_job(self, path: str, submission: Submission, strict: bool) -> Any:
+    def _warn_of_earlier_attempts(self, sources: str | Iterable[str] | None) -> None:
+        """Lists the artifacts that each `JOB[:PATH][=DIR]` selects, for the warning in the response."""
+        for job in dict.fromkeys(map(job_of, _texts(sources or ()))):
+            # The request that uses the source reports what is wrong with it.
+            with contextlib.suppress(DrigsError):
+                self._json("GET", _path(job, "artifacts"), query={"limit": 1}, patience=0)
+
+    def _post_job(self, path: str, submission: Submission, strict: bool, resume: bool = False) -> Any:
         job, origin, key = submission
-        headers, query = {"Idempotency-Key": key}, _submit_query(strict)
+        headers, query = {"Idempotency-Key": key}, {**_submit_query(strict), "resume": resume or None}
         try:
             return self._json("POST", path, body={**job, **origin}, headers=headers, query=query)
         except Invalid as error:
             if (older := submission.for_older_controller(error)) is None:
                 raise
-            return self._post_job(path, older, strict)
+            return self._post_job(path, older, strict, resume)
 
     def map(
         self,
@@ -311,7 +338,7 @@ class Client:
         return self.submit(["sh", "-c", program, "map", *texts], **settings)
 
     def job(self, job: str | Job) -> Job:
-        return read(Job, self._json("GET", _path(job)))
+        return read(Job, self._json("GET", _path(job), query=_owner_query(job)))
 
     def jobs(
         self,
@@ -325,42 +352,50 @@ class Client:
         page_size: int | None = None,
         page: int = 100,
         since: str | None = None,
+        search: str | None = None,
     ) -> Iterator[Job]:
         """The newest first, with their specs only if asked for. `active` leaves out those that are over, `name` may be a part of it.
 
         Fetches `page_size` jobs at a time (default 100), as they are needed. `page` is the older name of `page_size`.
         `since` (`7d`, a day in UTC, or a time) leaves out the jobs that finished earlier.
+        `search` selects the jobs whose name, command or project has each of its words, in any case.
         """
         query: dict[str, str | int | bool | None] = {
             "status": status and str(status),
             "user": user,
             "queue": queue,
             "name": name,
+            "search": search,
             "active": active,
             "since": since,
             "spec": spec,
             "limit": page if page_size is None else page_size,
         }
-        while True:
-            answer = self._transport.read("GET", "/v1/jobs", query=query)
-            yield from (read(Job, job) for job in answer.said)
-            query["cursor"] = answer.next_cursor
-            if not query["cursor"]:
-                return
+        yield from (read(Job, job) for job in self._pages("/v1/jobs", query))
 
     def tasks(self, job: str | Job) -> Iterator[dict[str, Any]]:
         """The tasks of an array, or the one of any other job."""
-        query: dict[str, str | int | bool | None] = {"limit": 1000}
+        yield from self._pages(_path(self._id(job), "tasks"), {"limit": 1000})
+
+    def _pages(self, path: str, query: Query, **how: Any) -> Iterator[dict[str, Any]]:
         while True:
-            answer = self._transport.read("GET", _path(job, "tasks"), query=query)
+            answer = self._transport.read("GET", path, query=query, **how)
             yield from answer.said
-            query["cursor"] = answer.next_cursor
-            if not query["cursor"]:
+            if not answer.next_cursor:
                 return
+            query = {**query, "cursor": answer.next_cursor}
 
     def results(self, job: str | Job) -> list[TaskResult]:
-        """Returns each task's parameters, and the values that it wrote to `$DRIGS_RESULTS_FILE`."""
-        return [read(TaskResult, task) for task in self.tasks(job)]
+        """Returns each task's parameters, and what it last wrote to `$DRIGS_RESULTS_FILE`. Warns if values are missing or private."""
+        tasks = [read(TaskResult, task) for task in self.tasks(job)]
+        _warn_of_first((it.task_id, it.results_error) for it in tasks)
+        return tasks
+
+    def curves(self, job: str | Job, key: str | None = None) -> list[TaskCurves]:
+        """Returns each task's curves, which the lines of its `$DRIGS_RESULTS_FILE` form. With `key`, returns only those of that name."""
+        tasks = [read(TaskCurves, it) for it in self._pages(_path(self._id(job), "curves"), {"key": key}, silence=QUIET)]
+        _warn_of_first((it.task_id, it.error) for it in tasks)
+        return [dataclasses.replace(task, curves=[it for it in task.curves if key in (None, it.name)]) for task in tasks]
 
     def wait(self, job: str | Job, timeout: float | None = None, *, check: bool = False) -> Job:
         """The job once it is over. With `check`, one that did not complete raises `JobFailed`.
@@ -368,6 +403,7 @@ class Client:
         Raises `TimeoutError` where it is not over after `timeout` seconds.
         """
         deadline = None if timeout is None else time.monotonic() + timeout
+        job = self._id(job)
         while True:
             left = LONG_POLL if deadline is None else max(deadline - time.monotonic(), 0)
             seconds = max(1, min(LONG_POLL, round(left)))
@@ -377,30 +413,56 @@ class Client:
                 break
             if deadline is not None and time.monotonic() >= deadline:
                 raise TimeoutError(f"job {job} is still {seen.status} after {timeout:g} s")
+        for warning in seen.warnings:
+            warnings.warn(warning, stacklevel=2)
         if check and seen.status != JobStatus.COMPLETED:
-            raise JobFailed(seen, "\n".join(self.logs(seen, tail=20)))
+            raise JobFailed(seen, self._failure_output(seen))
         return seen
 
+    def _failure_output(self, job: Job) -> str:
+        """Returns the last output of the task that `job.ended` describes, or the reason why there is none."""
+        try:
+            tasks = self._json("GET", _path(job, "tasks"), query={"status": str(job.status), "limit": 1000})
+            alike = [it for it in tasks if it["ended"] and read(Ended, it["ended"]) == job.ended]
+            task = min(alike or tasks, key=lambda it: it["ended_at"] or "Z")["task_id"] if tasks else job
+            lines = list(self.logs(task, tail=20, all_ranks=True))
+        except DrigsError as error:
+            return f"({error})"
+        return "\n".join([f"last output of task {task}:", *lines] if job.is_array and lines else lines)
+
     def logs(
-        self, job: str | Job, *, follow: bool = False, tail: int | None = None, attempt: int | None = None, rank: int | None = None
+        self,
+        job: str | Job,
+        *,
+        follow: bool = False,
+        tail: int | None = None,
+        attempt: int | None = None,
+        rank: int | None = None,
+        node: int | None = None,
+        all_ranks: bool = False,
+        timestamps: bool = False,
     ) -> Iterator[str]:
         """The lines of its output, of both streams. `job` may name a task: `12.3`.
 
         With `follow` they go on until the job ends, also when the controller that sent them does not. A job that is tried again
         goes on with its next attempt, unless `attempt` names one.
+
+        Of several ranks or nodes, the default is the first. `all_ranks` merges them, with `[N] ` before each line. `timestamps` are UTC.
         """
+        job = self._id(job)
+        view = {"rank": rank, "node": node, "all_ranks": all_ranks or None, "timestamps": timestamps or None}
         if not follow or attempt is not None:
-            yield from self._output(job, follow, tail, attempt, rank)
+            yield from self._output(job, follow, tail, attempt, view)
             return
         shown = 0
         while (found := self._next_attempt(job, shown)) is not None:
             number, is_over = found
-            yield from self._output(job, follow, None if shown else tail, None if is_over and not shown else number, rank)
+            yield from self._output(job, follow, None if shown else tail, None if is_over and not shown else number, view)
             shown = max(number, 1)
 
-    def _output(self, job: str | Job, follow: bool, tail: int | None, attempt: int | None, rank: int | None) -> Iterator[str]:
+    def _output(self, job: str | Job, follow: bool, tail: int | None, attempt: int | None, view: Query) -> Iterator[str]:
         """That of one attempt: the latest, unless `attempt` names one."""
-        query = {"tail": tail, "attempt": attempt, "rank": rank, "follow": follow or None}
+        query = {"tail": tail, "attempt": attempt, **view, "follow": follow or None}
         seen = 0
         while True:
             try:
@@ -425,10 +487,13 @@ class Client:
             if tail is not None:
                 # Nobody could say where the last lines began.
                 raise Unreachable(f"the log stream of job {job} was interrupted and cannot resume with `tail`; call logs() again")
+            if view["all_ranks"] and seen:
+                # The lines of the ranks would arrive in another order.
+                raise Unreachable(f"the log stream of job {job} was interrupted and cannot resume with `all_ranks`; call logs() again")
 
     def explain(self, job: str | Job) -> dict[str, Any]:
         """Why it waits, and what would end the wait."""
-        return cast("dict[str, Any]", self._json("GET", _path(job, "explain")))
+        return cast("dict[str, Any]", self._json("GET", _path(job, "explain"), query=_owner_query(job)))
 
     def cancel(self, job: str | Job) -> None:
         self._act(job, "cancel")
@@ -441,16 +506,25 @@ class Client:
 
     def requeue(self, job: str | Job, *, status: JobStatus | str | None = None) -> None:
         """Stops what runs of it, and runs it again. With `status`, such as `"failed"`, requeues only the tasks in that state."""
-        self._json("POST", _path(job, "requeue"), query={"status": status and str(status)}, twice=False)
+        self._json("POST", _path(job, "requeue"), query={"status": status and str(status), **_owner_query(job)}, twice=False)
 
-    def update(self, job: str | Job, **settings: str | float | Sequence[str]) -> None:
+    def update(self, job: str | Job, **settings: str | float | datetime | timedelta | Sequence[str]) -> None:
         """Changes the settings of an unfinished job, like `drigs update`: `update(job, time_limit="8h")`.
 
         `time_limit`, `priority`, `max_running` and `exclude` can change while the job runs. `queue`, `depends_on`, `begin`, `cpus`,
         `memory`, `gpus`, `gpus_per_node`, `gpu_memory`, `gpu_sharing`, `min_compute_capability` and `nodes` can change while it waits.
         """
-        for warning in self._json("PATCH", _path(job), body=settings).get("warnings", ()):
+        body = with_ids(with_time_texts(settings), self._id)
+        for warning in self._json("PATCH", _path(job), body=body, query=_owner_query(job)).get("warnings", ()):
             warnings.warn(f"job {job}: {warning}", stacklevel=2)
+
+    def grant(self, job: str | Job, user: str) -> None:
+        """Lets `user`, or with `*` everyone, read a job and use it as an input. Its variables, secrets and files stay private."""
+        self._json("PUT", _path(job, "readers", quote(user, safe="")), query=_owner_query(job))
+
+    def revoke(self, job: str | Job, user: str) -> None:
+        """Takes back the `grant` with the same `user`. `Job.readers` lists the grants."""
+        self._json("DELETE", _path(job, "readers", quote(user, safe="")), query=_owner_query(job))
 
     def workers(self) -> list[WorkerInfo]:
         return [read(WorkerInfo, it) for it in self._json("GET", "/v1/workers")]
@@ -470,7 +544,7 @@ class Client:
 
         With `series`, each attempt also has its measurements over time.
         """
-        query = {"attempt": attempt, "series": series, "limit": limit}
+        query = {"attempt": attempt, "series": series, "limit": limit, **_owner_query(job)}
         return cast("dict[str, Any]", self._json("GET", _path(job, "metrics"), query=query))
 
     def share(self) -> dict[str, Any]:
@@ -497,7 +571,7 @@ class Client:
         limit: int = 100,
     ) -> list[dict[str, Any]]:
         """What happened, the latest last."""
-        query = {"job": job and str(job), "worker": worker, "user": user, "since": since, "limit": limit}
+        query = {"job": job and self._id(job), "worker": worker, "user": user, "since": since, "limit": limit}
         return cast("list[dict[str, Any]]", self._json("GET", "/v1/events", query=query))
 
     def utilization(self, *, since: str = "24h", until: str | None = None, step: str | None = None) -> dict[str, Any]:
@@ -527,6 +601,7 @@ class Client:
         self, job: str | Job, path: StrPath = "", *, checkpoint: bool = False, attempt: int | None = None, node: int | None = None
     ) -> Iterator[Artifact]:
         """Lists the artifacts of a job or task at and below `path`, or with `checkpoint` the files of its synced checkpoint."""
+        job = self._id(job)
         query = {**_stored(path, checkpoint, attempt, node), "limit": 10_000, "offset": 0}
         while query["offset"] is not None:
             page = self._json("GET", _path(job, "artifacts"), query=query, silence=QUIET)
@@ -537,7 +612,7 @@ class Client:
         self, job: str | Job, path: StrPath, *, checkpoint: bool = False, attempt: int | None = None, node: int | None = None
     ) -> bytes:
         """Returns the contents of one stored file. For an array, `job` must name a task."""
-        query = _stored(path, checkpoint, attempt, node)
+        query = {**_stored(path, checkpoint, attempt, node), **_owner_query(job)}
         with self._transport.open("GET", _path(job, "artifacts", "download"), query=query, silence=QUIET) as response:
             if response.headers.get_content_type() == TAR:
                 raise IsADirectoryError(f"{job}:{path} is a directory, or is in several tasks; use download(), or name a task")
@@ -555,15 +630,17 @@ class Client:
         node: int | None = None,
     ) -> None:
         """Copies a stored file or directory, by default all artifacts, into `directory`. Each task of an array gets a subdirectory."""
-        query = {**_stored(path, checkpoint, attempt, node), "format": "tar"}
-        with self._transport.open("GET", _path(job, "artifacts", "download"), query=query, silence=QUIET) as response:
-            extract(response, Path(directory))
+        self._extract(_path(job, "artifacts", "download"), {**_stored(path, checkpoint, attempt, node), **_owner_query(job)}, directory)
 
     def download_code(self, job: str | Job, directory: StrPath) -> None:
         """Copies the files that were uploaded with a job into `directory`."""
-        query = {"kind": "code", "format": "tar"}
-        with self._transport.open("GET", _path(job, "artifacts", "download"), query=query, silence=QUIET) as response:
-            extract(response, Path(directory))
+        self._extract(_path(job, "artifacts", "download"), {"kind": "code", **_owner_query(job)}, directory)
+
+    def _extract(self, path: str, query: Query, directory: StrPath) -> None:
+        name = f"warnings-{uuid.uuid4()}"
+        headers = {"Drigs-Warnings-File": name}
+        with self._transport.open("GET", path, query={**query, "format": "tar"}, headers=headers, silence=QUIET) as response:
+            extract(response, Path(directory), name)
 
     def create_dataset(
         self,
@@ -579,7 +656,9 @@ class Client:
         if [path, from_job, command, worker_path].count(None) != 3:
             raise ValueError("give exactly one of `path`, `from_job`, `command` and `worker_path`")
         handle = None if path is None else self._post_files(Archive(Selection.whole(Path(path)), -1)).handle
-        source = {"files_handle": handle, "from_job": from_job and str(from_job), "command": command, "worker_path": worker_path}
+        from_job = None if from_job is None else source_with_id(str(from_job), self._id)
+        self._warn_of_earlier_attempts(from_job)
+        source = {"files_handle": handle, "from_job": from_job, "command": command, "worker_path": worker_path}
         body, headers = {"name": name, "shared": shared, **source}, {"Idempotency-Key": str(uuid.uuid4())}
         answer = self._json("POST", "/v1/datasets", body=body, headers=headers, query={"default_user": present_user()}, silence=QUIET)
         return read(Dataset, answer)
@@ -637,7 +716,14 @@ class Client:
         return cast("dict[str, Any]", self._json("GET", _path(task, "tasks"), query={"limit": 1})[0])
 
     def _act(self, job: str | Job, action: str) -> None:
-        self._json("POST", _path(job, action))
+        self._json("POST", _path(job, action), query=_owner_query(job))
+
+    def _id(self, job: str | Job) -> str:
+        """Resolves a name, so that several requests mean the same job."""
+        if not is_name(text := str(job)):
+            return text
+        found = self.job(text)
+        return found.job_id + text.removeprefix(found.name)
 
     def _json(self, method: str, path: str, **how: Any) -> Any:
         return self._transport.read(method, path, **how).said
@@ -646,6 +732,17 @@ class Client:
 def _path(job: str | Job, *more: str) -> str:
     """Of a job or a task. Whatever the caller takes for an id stays one."""
     return "/".join(("/v1/jobs", quote(str(job), safe=""), *more))
+
+
+def _warn_of_first(errors: Iterable[tuple[str, str | None]]) -> None:
+    """Gives one warning for the errors of several tasks, each with its task's ID."""
+    if found := [f"task {task}: {error}" for task, error in errors if error]:
+        warnings.warn(found[0] + (f" ({len(found)} tasks have errors)" if len(found) > 1 else ""), stacklevel=3)
+
+
+def _owner_query(job: str | Job) -> dict[str, str | None]:
+    """Says whose job a name means if the token does not, as for a submission."""
+    return {"default_user": present_user()} if is_name(job) else {}
 
 
 def _submission(job: dict[str, Any], files: Files | None, origin: dict[str, Any], key: str) -> Submission:
@@ -681,7 +778,7 @@ def _posix(path: StrPath) -> str:
 
 
 def _texts(values: str | Job | Iterable[str | Job]) -> list[str]:
-    return [str(values)] if isinstance(values, (str, Job)) else [str(it) for it in values]
+    return [str(values)] if isinstance(values, (str, int, Job)) else [str(it) for it in values]
 
 
 def _stored(path: StrPath, checkpoint: bool, attempt: int | None, node: int | None) -> dict[str, str | int | None]:

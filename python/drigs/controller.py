@@ -193,7 +193,7 @@ class LocalController(Client):
             for job in self.finish():
                 print(f"drigs: job {job} ({job.name}) is {job.status}", file=sys.stderr)
                 if job.status == JobStatus.FAILED:
-                    print(*self.logs(job, tail=20), sep="\n", file=sys.stderr)
+                    print(self._failure_output(job), file=sys.stderr)
         except KeyboardInterrupt:
             pass
         finally:

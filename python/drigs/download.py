@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import http.client
 import itertools
+import json
 import os
 import re
 import shutil
@@ -12,6 +13,7 @@ import ssl
 import sys
 import tarfile
 import tempfile
+import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -45,8 +47,11 @@ def reporting_interruption() -> Iterator[None]:
         raise Unreachable(f"the download was interrupted ({error}); retry, or run `drigs cp` to see the cause") from error
 
 
-def extract(stream: BinaryIO, directory: Path) -> None:
-    """Merges a tar stream into `directory`. No existing file changes until the whole stream has arrived."""
+def extract(stream: BinaryIO, directory: Path, warnings_file: str | None = None) -> None:
+    """Merges a tar stream into `directory`. No existing file changes until the whole stream has arrived.
+
+    The member named `warnings_file` is not extracted. It lists what the archive omits.
+    """
     directory.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".drigs-partial-", dir=directory) as temporary:
         with reporting_interruption():
@@ -55,6 +60,10 @@ def extract(stream: BinaryIO, directory: Path) -> None:
                     _write(archive, member, Path(temporary))
             # `tarfile` accepts an archive that is cut between two members, but HTTP does not.
             stream.read()
+        if warnings_file and (listed := Path(temporary, warnings_file)).exists():
+            for warning in json.loads(listed.read_bytes()):
+                warnings.warn(warning, stacklevel=4)
+            listed.unlink()
         for source, target in list(_moves(Path(temporary), directory)):
             if target.is_file() and not source.is_symlink():
                 # Windows syncs only a file that is open for writing.

@@ -260,6 +260,11 @@ class Job:
     allocation: ResourceAllocation | None = None
     error_message: str | None = None
     warnings: list[str] = field(default_factory=list)
+    #: The start of the command, and the name of the directory from which the job was submitted. A private job has neither.
+    command: str | None = None
+    project: str | None = None
+    #: The users whom the owner has granted read access; `*` is everyone.
+    readers: list[str] = field(default_factory=list)
 
     @property
     def id(self) -> str:

@@ -5,10 +5,13 @@ from __future__ import annotations
 import codecs
 import importlib
 import json
+import math
 import os
 import re
 import shlex
+import warnings
 from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +32,8 @@ PART_OF = {
     "container": "runtime",
 }
 TIME_KEYS = ("begin", "time_limit", "grace", "lost_after", "stall_after")
+#: A date, a time of day or both, without a time zone.
+ZONELESS = r"\d{4}-\d\d-\d\d([Tt ][\d:.]+)?|\d+:[\d:.]+"
 PROJECT_KEYS = ("min_cuda", "resolve_at", "setup", "datasets", "git_commit", "python", "extras", "with")
 #: Keys whose values are text, even where they look like numbers, booleans or dates.
 TEXT_KEYS = ("name", "queue", "entrypoint", "args", "env", "labels", "gpu", "depends_on", "exclude", "sweep", *TIME_KEYS, *PROJECT_KEYS)
@@ -65,7 +70,21 @@ def with_settings(job: dict[str, Any], settings: Mapping[str, Any]) -> dict[str,
         part = dict(job.get(PART_OF[name]) or {})
         part.pop(ALIASES.get(name, name), None)
         job[PART_OF[name]] = {**part, name: value}
-    return job
+    return with_time_texts(job)
+
+
+def with_time_texts(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Converts the `datetime` and `timedelta` values of `TIME_KEYS` to text. A `datetime` without a zone is local time."""
+    converted = dict(settings)
+    for key in converted.keys() & TIME_KEYS:
+        if isinstance(value := converted[key], datetime):
+            converted[key] = value.astimezone(timezone.utc).isoformat()
+        elif isinstance(value, timedelta):
+            seconds = math.ceil(value.total_seconds())
+            converted[key] = f"now+{max(seconds, 0)}s" if key == "begin" else f"{seconds}s"
+        elif key == "begin" and re.fullmatch(ZONELESS, str(value)) and datetime.now().astimezone().utcoffset():
+            warnings.warn(f"begin={value!r} has no time zone, so it is UTC; for local time, pass a datetime", stacklevel=2)
+    return converted
 
 
 def command_words(command: Sequence[str] | str) -> list[str]:

@@ -8,6 +8,7 @@ import json
 import ssl
 import time
 import uuid
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlencode, urlsplit
@@ -175,6 +176,8 @@ class Transport:
                 connection.request(method, urlsplit(url).path.rstrip("/") + target, content, dict(headers))
             answer = connection.getresponse()
             if answer.status < 400:
+                for warning in answer.headers.get_all("Drigs-Warning", ()):
+                    warnings.warn(warning, stacklevel=1)
                 return take(answer)
             detail, reason = _problem(answer)
         except (OSError, http.client.HTTPException) as error:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import time
 import unittest
+from datetime import datetime, timedelta
 from pathlib import Path
+from unittest import mock
 
 from local import controller
 
@@ -39,6 +42,29 @@ class Cluster(unittest.TestCase):
         self.assertEqual(next(self.client.tasks(job))["attempt"], 1)
         self.assertIn(job, [str(it) for it in self.client.jobs(since="1h")])
         self.assertNotIn(job, [str(it) for it in self.client.jobs(since="2999-01-01")])
+
+    def test_times_can_be_datetimes_and_timedeltas(self) -> None:
+        self.addCleanup(time.tzset)
+        self.enterContext(mock.patch.dict("os.environ", TZ="PST8"))
+        time.tzset()
+        job = self.client.submit("true", begin=datetime(2999, 1, 1, 12), time_limit=timedelta(hours=2))
+        spec = self.client.job(job).spec
+        assert spec is not None
+        self.assertEqual((spec.more["begin"], self.client.job(job).time_limit), ("2999-01-01T20:00:00Z", 7200))
+        with self.assertWarnsRegex(UserWarning, "has no time zone, so it is UTC"):
+            self.client.update(job, begin="2999-01-01T12:00")
+        self.client.update(job, begin=timedelta(days=2))
+        self.assertEqual(self.client.job(job).status, JobStatus.PENDING)
+        self.client.update(job, begin=timedelta(seconds=-1))
+        self.client.wait(job, check=True)
+
+    def test_an_admins_names_are_those_of_the_submitting_user(self) -> None:
+        jobs = {}
+        for user in "ann", "bob":
+            with mock.patch("getpass.getuser", return_value=user):
+                jobs[user] = self.client.submit("true", name="namesake")
+        with mock.patch("getpass.getuser", return_value="ann"):
+            self.assertEqual(self.client.wait("namesake").id, jobs["ann"])
 
     def test_output_is_followed_to_its_end(self) -> None:
         job = self.client.submit("sh -c 'for i in 1 2 3; do echo $i; sleep 0.1; done'")

@@ -92,14 +92,12 @@ class Failures(unittest.TestCase):
     def test_an_id_is_an_id_whatever_is_in_it(self) -> None:
         with Fake((200, JOB), problem(404, "no job"), (200, [])) as fake:
             client = drigs.Client(fake.url)
-            client.job("7?spec=false#x")
+            client.job("7?1=2#3")
             with self.assertRaises(drigs.NotFound):
                 client.cancel("7/../8 9")
-            client.events(job="7&user=bob")
+            client.events(job="7&8=9")
         targets = [request.target for request in fake.requests]
-        self.assertEqual(
-            targets, ["/v1/jobs/7%3Fspec%3Dfalse%23x", "/v1/jobs/7%2F..%2F8%209/cancel", "/v1/events?job=7%26user%3Dbob&limit=100"]
-        )
+        self.assertEqual(targets, ["/v1/jobs/7%3F1%3D2%233", "/v1/jobs/7%2F..%2F8%209/cancel", "/v1/events?job=7%268%3D9&limit=100"])
 
     def test_patience_ends(self) -> None:
         with self.assertRaisesRegex(drigs.Unreachable, "cannot connect to"):

@@ -275,7 +275,7 @@ fn errors_have_a_one_line_detail() {
             GET /v1/jobs/7
                 404 no job 7; `drigs jobs -a` lists them
             GET /v1/jobs/seven
-                404 `seven` is invalid: expected a job (such as 12) or a task (such as 12.3)
+                404 you have no job named `seven`; `drigs jobs -a` lists all IDs
             GET /v1/jobs?status=walking
                 400 status: `walking` is invalid: expected one of the states pending, queued, scheduled, running, recovering, completed, failed or cancelled; or waiting, which selects the first three
             GET /v1/jobs?limit=many

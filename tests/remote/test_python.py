@@ -13,6 +13,7 @@ import tarfile
 import tempfile
 import urllib.error
 import urllib.request
+import warnings
 from pathlib import Path
 from unittest import mock
 
@@ -77,6 +78,80 @@ class Python(ClusterTest):
         for _ in range(2):
             self.client.delete_secret("WORD")
         self.assertEqual(self.client.secrets(), [])
+
+    def test_a_download_warns_of_what_it_omits_as_cp_does(self):
+        script = """mkdir out; touch other; [ $DRIGS_TASK_ID = 1 ] && rmdir out && exit
+            [ $DRIGS_ATTEMPT = 2 ] || { echo 1 >out/best.pt; exit 1; }; touch out/last.pt; ln -s ../other out/link"""
+        job = self.finish(script, files=self.client.upload("."), artifacts=".", extra={"retry": 1, "array": "0-1"})
+        with warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught:
+            self.client.download(job, "out", "got")
+            self.client.download(f"{job}.0", "out", "first", attempt=1)
+        self.assertEqual([it.as_posix() for it in sorted(Path("got").rglob("*"))], ["got/0", "got/0/out", "got/0/out/last.pt"])
+        printed = self.cluster.drigs("cp", "--from", "store", f"{job}:out", "copied", token=self.token).stderr.splitlines()
+        self.assertEqual([str(it.message) for it in caught], [it.removeprefix("drigs: ").removeprefix("warning: ") for it in printed])
+        self.assertEqual(len(caught), 3, printed)
+        self.assertWarnsRegex(UserWarning, "attempt 1 of job", list, self.client.artifacts(job))
+        self.assertWarnsRegex(UserWarning, "attempt 1 of job", self.client.submit, "true", inputs=job, export="NONE")
+        self.assertWarnsRegex(UserWarning, "attempt 1 of job", self.client.create_dataset, "last", from_job=f"{job}.0:out/last.pt")
+
+    def test_a_run_is_found_read_shared_and_resumed(self):
+        script = """n=$(($(cat $DRIGS_CHECKPOINT_DIR/last.ckpt || echo 0) + 1)); echo $n >$DRIGS_CHECKPOINT_DIR/last.ckpt
+            printf '{"step": %s, "loss": 1e-05, "lr": 2}\\n' $n 9$n >>$DRIGS_RESULTS_FILE"""
+        client = drigs.AsyncClient(self.url, self.token, ca=self.cluster.ca)
+        job = self.finish(script, name="trial", working_dir="/", extra={"checkpoint": {"sync": True}})
+        self.assertEqual([(it.id, it.project) for it in self.client.jobs(search="LAST.ckpt trial")], [(job.id, Path.cwd().name)])
+        self.assertEqual(self.client.results("trial")[0].numbers, {"step": 91, "loss": 1e-05, "lr": 2})
+        expected = drigs.TaskCurves(f"{job}.0", [drigs.Curve("loss", "step", [1, 91], [1e-05, 1e-05])])
+        self.assertEqual(asyncio.run(client.curves("trial", "loss")), [expected])
+
+        self.cluster.drigs("settings", "set", "--private-jobs", "true")
+        self.addCleanup(self.cluster.drigs, "settings", "set", "--private-jobs", "false")
+        owner, other = (drigs.Client(self.cluster.leader().url, it, ca=self.cluster.ca) for it in (self.token, self.cluster.token("fred")))
+        asyncio.run(client.grant(job, "fred"))
+        self.assertEqual((other.job(job).readers, other.curves(job, "loss")), (["fred"], [expected]))
+        asyncio.run(client.revoke(job, "fred"))
+        self.assertWarnsRegex(UserWarning, "the results are private", other.results, job)
+        for read in other.curves, other.download, other.rerun, lambda job: list(other.logs(job)):
+            with self.subTest(read.__name__):
+                self.assertRaisesRegex(drigs.Denied, "private", read, job)
+
+        resumed = self.client.wait(owner.rerun("trial", resume=True), TIMEOUT, check=True)
+        self.assertEqual(self.client.curves(resumed, "loss")[0].curves[0].steps, [1, 2, 92])
+
+    def test_a_failed_sweep_shows_the_error_and_output_of_the_task_that_failed(self):
+        """Yelp/mrjob#396, ibm-granite/granite.build#375: the scheduler's summary hid the task's error."""
+        script = "printf 'task %s\\n\\nend\\n' $DRIGS_TASK_ID; [ $DRIGS_TASK_ID = 0 ] || cat no-data"
+        with self.assertRaises(drigs.JobFailed) as raised:
+            self.finish(script, working_dir="/", extra={"array": "0-1"})
+        job, error = raised.exception.job, "cat: no-data: No such file or directory"
+        self.assertEqual(job.error_message, f"EXIT, exit code 1: {error}")
+        self.assertEqual(raised.exception.output.split("\n"), [f"last output of task {job}.1:", "task 1", "", "end", error])
+        with self.assertWarnsRegex(UserWarning, "is the first of 2 tasks"):
+            self.assertEqual(list(self.client.logs(job)), self.cluster.drigs("logs", job.id).stdout.splitlines())
+
+    def test_a_name_never_changes_another_job(self):
+        """marin-community/marin#7478 (a prefix), gnikonorov/gowork#12 (another user), hazelcast/hazelcast-jet#1521 (an ID as a name),
+        NousResearch/hermes-agent#26231 (several jobs), hazelcast/hazelcast-commandline-client#447 (no names at all).
+        """
+        client, other = self.client, drigs.Client(self.url, self.cluster.token("erin"), ca=self.cluster.ca)
+        held = {"extra": {"hold": True, "array": "0-1"}, "export": "NONE", "artifacts": "out"}
+        old, new, longer = (client.submit("true", name=name, **held) for name in ("run v1.0", "run v1.0", "run v1.0 b"))
+        others, numeric = other.submit("true", name="run v1.0", **held), client.submit("true", name=old, **held)
+        self.assertEqual((client.job("run v1.0").id, other.job("run v1.0").id, client.job(old).id), (new, others, old))
+        self.assertEqual([it["task_id"] for it in client.tasks("run v1.0.1")], [f"{new}.1"])
+        self.assertEqual({it["job_id"] for it in client.events(job="run v1.0")}, {int(new)})
+        reader = client.submit("true", inputs="run v1.0.1:out", extra={"depends_on": "afterany:run v1.0 b"})
+        more = client.job(reader).spec.more
+        self.assertEqual(more["inputs"], [f"{new}.1:out=inputs/run v1.0.1"])
+        self.assertEqual(more["depends_on"], [f"afterany:{longer}", f"afterok:{new}"])
+        for change in client.cancel, client.hold, client.release, client.requeue, lambda job: client.update(job, priority=1):
+            self.assertRaisesRegex(drigs.Conflict, f"such as {new}, {old}; give an ID", change, "run v1.0")
+            self.assertRaisesRegex(drigs.NotFound, "no job named `run`", change, "run")
+        client.cancel(old)
+        self.assertRaises(drigs.Conflict, client.requeue, "run v1.0")
+        client.cancel("run v1.0")
+        self.assertEqual([client.job(it).status for it in (new, longer, others, numeric)], ["CANCELLED", *["PENDING"] * 3])
+        self.assertRaisesRegex(drigs.JobFailed, "never started", client.wait, "run v1.0", check=True)
 
     def test_handles_and_artifacts_are_useless_to_others(self):
         Path("private").write_text("private")

@@ -9,8 +9,8 @@ use axum::{
     Json,
     body::{Body, Bytes},
     extract::State,
-    http::header,
-    response::{IntoResponse as _, Response},
+    http::{HeaderMap, header},
+    response::Response,
 };
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 use serde::{Deserialize, Serialize};
@@ -20,17 +20,20 @@ use super::{
     AppState, Problem,
     extract::{Caller, Params, Target, page_size},
     files::Binary,
+    problem::with_warnings,
 };
-use drigs_client::api::{Api, Consistency, TargetRef, json::rfc3339};
+use drigs_client::api::{Api, Consistency, JobDetail, TargetRef, json::rfc3339};
 use drigs_client::blob::{
-    self, Artifact, Placement, Sources, StoredFiles, StoredFilter, TarWriter,
+    self, Artifact, Entry, Placement, Sink as _, Sources, StoredFiles, StoredFilter, TarWriter,
 };
-use drigs_core::model::BlobKind;
+use drigs_core::model::{BlobKind, counted};
 
 pub(super) const OCTET_STREAM: &str = "application/octet-stream";
 pub(super) const TAR: &str = "application/x-tar";
 /// Maximum total bytes of paths and symbolic link targets in one page of a file listing. A page that reaches it ends early.
 const MAX_PAGE_NAME_BYTES: usize = 1 << 20;
+/// The request header that names a file for the warnings that arise after the response's headers are sent.
+const WARNINGS_FILE: &str = "drigs-warnings-file";
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -92,7 +95,7 @@ pub(super) struct ArtifactPage {
 
 /// List the files that a job has stored.
 #[utoipa::path(get, path = "/v1/jobs/{id}/artifacts", tag = "jobs", operation_id = "list_artifacts",
-    params(("id" = String, Path, description = "Job or task ID, such as 12 or 12.3"), SelectQuery, PageQuery),
+    params(("id" = String, Path, description = "Job ID, task ID or name, such as 12, 12.3 or train"), SelectQuery, PageQuery),
     responses((status = 200, body = ArtifactPage), Problem))]
 pub(super) async fn list(
     State(app): State<AppState>,
@@ -100,16 +103,17 @@ pub(super) async fn list(
     Target(target): Target,
     Params(query): Params<SelectQuery>,
     Params(page): Params<PageQuery>,
-) -> Result<Json<ArtifactPage>, Problem> {
+) -> Result<Response, Problem> {
     let start = u64::from(page.offset.unwrap_or(0));
     let end = start + u64::from(page_size(page.limit)?);
-    let (stored, path) = query.find(&*api, target).await?;
+    let (stored, path, warnings) = query.find(&*api, target).await?;
     let _permit = app.transfer_permit()?;
     let (mut name_bytes, stored_at) = (0, stored.stored_at.map(|at| rfc3339(at.0)));
     let (mut entries, mut artifacts, mut position) = (stored.list(path), Vec::new(), 0);
     while let Some(artifact) = entries.try_next().await? {
         if position == end || name_bytes > MAX_PAGE_NAME_BYTES {
-            return Ok(Json(ArtifactPage { stored_at, artifacts, next_offset: Some(position) }));
+            let page = ArtifactPage { stored_at, artifacts, next_offset: Some(position) };
+            return Ok(with_warnings(Json(page), warnings));
         }
         if position >= start {
             name_bytes +=
@@ -118,7 +122,7 @@ pub(super) async fn list(
         }
         position += 1;
     }
-    Ok(Json(ArtifactPage { stored_at, artifacts, next_offset: None }))
+    Ok(with_warnings(Json(ArtifactPage { stored_at, artifacts, next_offset: None }), warnings))
 }
 
 /// Download a stored file, or a directory as a tar archive.
@@ -126,7 +130,9 @@ pub(super) async fn list(
 /// A whole array is an archive with a numbered directory for each task. The nodes of a multi-node job are merged. An archive omits
 /// symbolic links that point outside `path`.
 #[utoipa::path(get, path = "/v1/jobs/{id}/artifacts/download", tag = "jobs", operation_id = "download_artifacts",
-    params(("id" = String, Path, description = "Job or task ID, such as 12 or 12.3"), SelectQuery, FormatQuery),
+    params(("id" = String, Path, description = "Job ID, task ID or name, such as 12, 12.3 or train"), SelectQuery, FormatQuery,
+        ("Drigs-Warnings-File" = Option<String>, Header, pattern = "^[A-Za-z0-9_-]{1,100}$",
+            description = "If an archive omits something, it ends with a file of this name, which holds a JSON array of warnings")),
     responses((status = 200, description = "The requested file, or a tar archive of the requested directory, as a download",
         content((Binary = "application/octet-stream"), (Binary = "application/x-tar"))), Problem))]
 pub(super) async fn download(
@@ -135,8 +141,18 @@ pub(super) async fn download(
     Target(target): Target,
     Params(query): Params<SelectQuery>,
     Params(FormatQuery { format }): Params<FormatQuery>,
+    headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let (stored, path) = query.find(&*api, target).await?;
+    let warnings_file = warnings_file(&headers)?;
+    let (stored, path, mut warnings) = query.find(&*api, target).await?;
+    if stored.is_array
+        && let Ok(JobDetail { job, .. }) = api.job(target.job(), Consistency::default()).await
+        && !job.status.is_final()
+    {
+        let finished =
+            counted(job.tasks.completed + job.tasks.failed + job.tasks.cancelled, "task");
+        warnings.push(format!("array job {target} has finished only {finished} so far"));
+    }
     let permit = app.transfer_permit()?;
     let (tree, selection) = stored.select(&path).await?;
     let mut name =
@@ -147,7 +163,7 @@ pub(super) async fn download(
         tree.read(selection.range)
     } else {
         name.push(".tar");
-        archive(&stored, path)
+        archive(&stored, path, warnings_file)
     };
     // An error in the first piece can still be a proper response. A later one aborts the connection.
     let first = bytes.try_next().await?;
@@ -163,15 +179,28 @@ pub(super) async fn download(
         (header::CACHE_CONTROL, "no-store".to_owned()),
     ];
     let length = is_file.then(|| [(header::CONTENT_LENGTH, length.to_string())]);
-    Ok((headers, length, Body::from_stream(bytes)).into_response())
+    Ok(with_warnings((headers, length, Body::from_stream(bytes)), warnings))
+}
+
+fn warnings_file(headers: &HeaderMap) -> Result<Option<PathBuf>, Problem> {
+    let Some(name) = headers.get(WARNINGS_FILE) else { return Ok(None) };
+    let name = name.to_str().unwrap_or_default();
+    let is_plain = name.bytes().all(|it| it.is_ascii_alphanumeric() || b"_-".contains(&it));
+    match is_plain && (1..=100).contains(&name.len()) {
+        true => Ok(Some(name.into())),
+        false => Err(Problem::invalid(
+            "Drigs-Warnings-File must be 1 to 100 letters, digits, `_` and `-`",
+        )),
+    }
 }
 
 impl SelectQuery {
+    /// Returns the selected files and path, with warnings about artifacts that they lack.
     async fn find(
         self,
         api: &dyn Api,
         target: TargetRef,
-    ) -> Result<(StoredFiles, PathBuf), Problem> {
+    ) -> Result<(StoredFiles, PathBuf, Vec<String>), Problem> {
         let SelectQuery { path, kind, task, attempt, node } = self;
         if task.zip(target.index()).is_some_and(|(query, path)| query != path) {
             return Err(Problem::invalid(format!(
@@ -186,20 +215,40 @@ impl SelectQuery {
         };
         let filter =
             StoredFilter { job: target.job(), kind, task: task.or(target.index()), attempt, node };
-        Ok((StoredFiles::find(api, filter, Consistency::default()).await?, path))
+        let stored = StoredFiles::find(api, filter, Consistency::default()).await?;
+        let mut warnings = Vec::from_iter(stored.earlier_attempts());
+        // With checkpoint sync, artifacts continue across attempts. They can outlive the job's record.
+        if !warnings.is_empty()
+            && api
+                .job(filter.job, Consistency::default())
+                .await
+                .is_ok_and(|it| it.spec.remote().checkpoint_sync)
+        {
+            warnings.clear();
+        }
+        Ok((stored, path, warnings))
     }
 }
 
 /// Streams the stored file or directory `path` as a tar archive. The archive's top-level entry is named after the last component of
 /// `path`.
-fn archive(stored: &StoredFiles, path: PathBuf) -> BoxStream<'static, blob::Result<Bytes>> {
+fn archive(
+    stored: &StoredFiles,
+    path: PathBuf,
+    warnings_file: Option<PathBuf>,
+) -> BoxStream<'static, blob::Result<Bytes>> {
     let name = PathBuf::from(path.file_name().unwrap_or_default());
     let placement = Placement { parent: PathBuf::new(), directory: name.clone(), file: name };
     let (sources, feed) = Sources::new(stored.sources(path));
     blob::written_stream(|mut out| {
         let writing = blob::on_thread(move || {
             let mut archive = TarWriter::new(&mut out);
-            sources.copy_to(&placement, &mut archive)?;
+            let skipped = sources.copy_to(&placement, &mut archive)?.skipped;
+            if let Some(path) = warnings_file.filter(|_| !skipped.is_empty()) {
+                let text = serde_json::json!(skipped).to_string();
+                let kind = blob::Kind::File { size: text.len() as u64, executable: false };
+                archive.add(&Entry { path, kind }, &mut text.as_bytes())?;
+            }
             archive.finish()
         });
         async move { futures::join!(feed, writing).1 }.boxed()

@@ -1,6 +1,8 @@
 //! Request extractors: the authenticated caller, the job in the path, the query parameters and the body.
 
-use std::{convert::Infallible, net::IpAddr, str::FromStr, sync::Arc};
+mod names;
+
+use std::{collections::BTreeMap, convert::Infallible, net::IpAddr, str::FromStr, sync::Arc};
 
 use axum::{
     extract::{ConnectInfo, FromRequest, FromRequestParts, Path, Query, Request},
@@ -8,8 +10,9 @@ use axum::{
 };
 use serde::de::DeserializeOwned;
 
-use super::{AppState, Origin, Problem, responses::now};
-use drigs_client::api::{Api, ErrorKind, MAX_PAGE_SIZE, Method, TargetRef};
+use self::names::Unique;
+use super::{AppState, Origin, Problem, responses::now, submission::parse_user};
+use drigs_client::api::{Api, ErrorKind, MAX_PAGE_SIZE, Method, TargetRef, write_key};
 use drigs_client::rpc::{auth, peer::Peer};
 use drigs_client::spec;
 use drigs_core::model::Timestamp;
@@ -18,7 +21,7 @@ use drigs_core::model::Timestamp;
 /// caller's token permits.
 pub struct Caller(pub Arc<dyn Api>);
 
-/// The job or task ID in the request path.
+/// The job or task in the request path, which has its ID or name.
 #[derive(Clone, Copy, Debug)]
 pub struct Target(pub TargetRef);
 
@@ -32,6 +35,8 @@ pub struct Payload(Request);
 
 /// The token header of DRIGS 0.1, accepted as an alternative to `Authorization: Bearer`.
 pub const KEY_HEADER: &str = "X-API-Key";
+/// The query parameter that says whose job names an admin means. Every route with a [`Target`] takes it.
+pub const DEFAULT_USER: &str = "default_user";
 
 impl FromRequestParts<AppState> for Caller {
     type Rejection = Problem;
@@ -118,15 +123,29 @@ fn is_public(host: &str) -> bool {
     !is_address && name.contains('.') && !name.ends_with(".localhost")
 }
 
-impl<S: Send + Sync> FromRequestParts<S> for Target {
+impl FromRequestParts<AppState> for Target {
     type Rejection = Problem;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Target, Problem> {
-        let Path(text) = Path::<String>::from_request_parts(parts, state).await?;
-        match TargetRef::from_str(&text) {
-            Ok(target) => Ok(Target(target)),
-            Err(error) => Err(Problem::new(ErrorKind::NotFound, error.to_string())),
+    async fn from_request_parts(parts: &mut Parts, app: &AppState) -> Result<Target, Problem> {
+        let Path(path) = Path::<BTreeMap<String, String>>::from_request_parts(parts, app).await?;
+        let text = path.get("id").expect("the route has an `{id}`");
+        match TargetRef::from_str(text) {
+            Ok(target) => return Ok(Target(target)),
+            Err(_) if text.contains(char::is_alphabetic) => {}
+            Err(error) => return Err(Problem::new(ErrorKind::NotFound, error.to_string())),
         }
+        let Caller(api) = Caller::from_request_parts(parts, app).await?;
+        let Query(query) = Query::<BTreeMap<String, String>>::try_from_uri(&parts.uri)?;
+        let user = query.get(DEFAULT_USER).map(|it| parse_user(it)).transpose()?;
+        let user = user.unwrap_or_else(|| app.entrance.default_user());
+        let unique = match (parts.method.as_str(), parts.uri.path().split('/').nth(4)) {
+            ("GET" | "HEAD", _) | (_, Some("rerun")) => Unique::No,
+            ("PATCH", None) | (_, Some("cancel" | "hold" | "release")) => Unique::AmongUnfinished,
+            _ => Unique::AmongAll,
+        };
+        // The request's write key is for the change that follows.
+        let resolving = Box::pin(names::resolve(&*api, text, user.as_str(), unique));
+        write_key::scope(None, resolving).await.map(Target)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{convert::Infallible, fmt, sync::Arc, time::Duration};
 
 use axum::{
-    body::Body,
+    body::{Body, Bytes},
     extract::State,
     http::{HeaderMap, HeaderValue, header},
     response::{
@@ -12,7 +12,7 @@ use axum::{
     },
 };
 use futures::{
-    Stream, StreamExt as _,
+    Stream, StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
 use jiff::tz::TimeZone;
@@ -23,9 +23,10 @@ use utoipa::IntoParams;
 use super::{
     AppState, Problem,
     extract::{Caller, Params, Target},
+    problem::with_warnings,
 };
 use drigs_client::api::{
-    Api, ApiError, Consistency, ErrorKind, LogRequest, LogStream, TargetRef, TaskFilter,
+    Api, ApiError, Consistency, ErrorKind, LogRequest, LogStream, TaskFilter,
     output::{self, Merger, Piece, Redraws},
     stamps::Stamps,
 };
@@ -63,7 +64,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Get a task's output. A job ID selects the job's first task.
 #[utoipa::path(get, path = "/v1/jobs/{id}/logs", tag = "jobs",
-    params(("id" = String, Path, description = "Job or task ID, such as 12 or 12.3"), LogsQuery),
+    params(("id" = String, Path, description = "Job ID, task ID or name, such as 12, 12.3 or train"), LogsQuery),
     responses((status = 200, content((String = "text/plain"), (String = "text/event-stream")),
         description = "Plain text. With `Accept: text/event-stream`: one event per line, then an `end` event, or a `broken` event with the error"), Problem))]
 pub(super) async fn read(
@@ -74,13 +75,10 @@ pub(super) async fn read(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let permit = app.stream_permit()?;
-    let task = match target {
-        TargetRef::Task(task) => task,
-        TargetRef::Job(job) => {
-            let detail = api.job(job, Consistency::Linearizable).await?;
-            TaskId { job, index: detail.spec.indices().first().unwrap_or(0) }
-        }
-    };
+    let job = target.job();
+    let spec = api.job(job, Consistency::Linearizable).await?.spec;
+    let task =
+        TaskId { job, index: target.index().or_else(|| spec.indices().first()).unwrap_or(0) };
     let request = LogRequest {
         task,
         attempt: query.attempt,
@@ -91,18 +89,27 @@ pub(super) async fn read(
         from: 0,
         times: query.timestamps,
     };
-    let parts = match query.all_ranks && query.rank.or(query.node).is_none() {
-        true => Some(output::parts(&api.job(task.job, Consistency::Linearizable).await?.spec))
-            .filter(|(_, count)| *count > 1),
-        false => None,
-    };
+    let mut parts = Some(output::parts(&spec))
+        .filter(|(_, count)| *count > 1 && query.rank.or(query.node).is_none());
+    let mut warnings = Vec::new();
+    if target.index().is_none() && spec.tasks() > 1 {
+        warnings.push(format!(
+            "{task} is the first of {} tasks; for the output of task N, name {job}.N",
+            spec.tasks()
+        ));
+    }
+    if let Some((_, count)) = parts.take_if(|_| !query.all_ranks) {
+        warnings.push(format!(
+            "this is the first of the {count} outputs of {task}; `all_ranks` merges them, and `rank` or `node` selects one"
+        ));
+    }
     let pieces = open(api, request, parts).await?.inspect(move |_| {
         let _held = &permit;
     });
     let merger = |redraws| Merger::new(redraws, &TimeZone::UTC, query.timestamps);
     if wants_events(&headers) && (query.progress || parts.is_some()) {
         let events = merged_events(pieces.boxed(), merger(Redraws::InPlace), query.progress);
-        return Ok(Sse::new(events).keep_alive(KeepAlive::default()).into_response());
+        return Ok(with_warnings(event_response(events), warnings));
     }
     let mut merger =
         parts.map(|_| merger(if query.follow { Redraws::AsLines } else { Redraws::Verbatim }));
@@ -114,13 +121,23 @@ pub(super) async fn read(
         })
     });
     if wants_events(&headers) {
-        return Ok(Sse::new(events(texts)).keep_alive(KeepAlive::default()).into_response());
+        return Ok(with_warnings(event_response(events(texts)), warnings));
     }
     // Fuse the stream, because the compression layer polls it again after it ends.
     let mut response = Body::from_stream(texts.fuse()).into_response();
     let plain = HeaderValue::from_static("text/plain; charset=utf-8");
     response.headers_mut().insert(header::CONTENT_TYPE, plain);
-    Ok(response)
+    Ok(with_warnings(response, warnings))
+}
+
+/// Sends `events`. axum omits the `data` field of an empty line, and clients ignore such an event, so this restores the field.
+fn event_response(
+    events: impl Stream<Item = Result<Event, Infallible>> + Send + 'static,
+) -> Response {
+    let restore =
+        |event: Bytes| if event == "\n" { Bytes::from_static(b"data: \n\n") } else { event };
+    let response = Sse::new(events).keep_alive(KeepAlive::default()).into_response();
+    response.map(|body| Body::from_stream(body.into_data_stream().map_ok(restore).fuse()))
 }
 
 /// Opens a stream of a task's output. If the client asked to follow the output and the task has not started, the stream waits for
@@ -273,9 +290,16 @@ mod tests {
     async fn check(texts: &[Result<&'static str, &'static str>], expected: Expect) {
         let texts: Vec<_> =
             texts.iter().map(|text| text.map(|it| it.as_bytes().to_vec())).collect();
-        let response = Sse::new(events(stream::iter(texts))).into_response();
+        let response = event_response(events(stream::iter(texts)));
         let body = axum::body::to_bytes(response.into_body(), 1000).await.unwrap();
         expected.assert_eq(&String::from_utf8_lossy(&body));
+    }
+
+    /// tokio-rs/axum#3571
+    #[tokio::test]
+    async fn an_empty_line_is_an_event() {
+        check(&[Ok("one\n\n\r\n")], expect!["data: one\n\ndata: \n\ndata: \n\nevent: end\n\n"])
+            .await;
     }
 
     #[tokio::test]

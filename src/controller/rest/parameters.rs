@@ -13,7 +13,7 @@ use utoipa::openapi::{
     path::{Operation, ParameterIn},
 };
 
-use super::Problem;
+use super::{Problem, extract::DEFAULT_USER};
 
 /// The query parameters of each route and method, taken from the OpenAPI document.
 #[derive(Debug, Default)]
@@ -45,7 +45,10 @@ impl Parameters {
         let known = self.0.get(&(route.to_owned(), method.clone()));
         let Some(known) = known.filter(|_| uri.query().is_some()) else { return Ok(()) };
         let Query(given) = Query::<Vec<(String, String)>>::try_from_uri(uri)?;
-        let Some((unknown, _)) = given.iter().find(|(name, _)| !known.contains(name)) else {
+        let is_known = |name: &String| {
+            known.contains(name) || (name == DEFAULT_USER && route.starts_with("/v1/jobs/{id}"))
+        };
+        let Some((unknown, _)) = given.iter().find(|(name, _)| !is_known(name)) else {
             return Ok(());
         };
         let known = match &known[..] {

@@ -1,4 +1,4 @@
-//! Error responses in the problem details format (RFC 9457).
+//! Error responses in the problem details format (RFC 9457), and warnings in headers.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use axum::{
     Json,
     extract::rejection::{BytesRejection, JsonRejection, PathRejection, QueryRejection},
     http::{HeaderValue, StatusCode, header},
-    response::{IntoResponse, Response},
+    response::{AppendHeaders, IntoResponse, Response},
 };
 use serde::Serialize;
 use utoipa::{
@@ -63,6 +63,10 @@ impl Problem {
         }
     }
 
+    pub(super) fn with_reason(self, reason: &'static str) -> Problem {
+        Problem { reason: Some(reason), ..self }
+    }
+
     /// Whether a retry can succeed.
     pub(super) fn is_transient(&self) -> bool {
         [StatusCode::SERVICE_UNAVAILABLE, StatusCode::TOO_MANY_REQUESTS]
@@ -73,6 +77,11 @@ impl Problem {
     pub(crate) fn detail(&self) -> &str {
         &self.detail
     }
+}
+
+/// Adds a `Drigs-Warning` header for each warning. The texts must contain nothing that a user wrote.
+pub(super) fn with_warnings(response: impl IntoResponse, warnings: Vec<String>) -> Response {
+    (AppendHeaders(warnings.into_iter().map(|it| ("drigs-warning", it))), response).into_response()
 }
 
 fn status_of(kind: ErrorKind) -> StatusCode {
