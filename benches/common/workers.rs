@@ -318,6 +318,7 @@ impl Worker {
             expired: Vec::new(),
             outside_memory: Default::default(),
             excess_memory: Vec::new(),
+            results: Vec::new(),
             problems: Vec::new(),
             without_room: Vec::new(),
             releasable: Vec::new(),

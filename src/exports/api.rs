@@ -65,6 +65,11 @@ pub mod records {
     };
 }
 
+/// The typed numbers and the curves of a task's results.
+pub mod results {
+    pub use drigs_client::api::results::{Curve, CurveFilter, MAX_TASKS, Numbers, TaskCurves};
+}
+
 /// The types of the calls that manage secrets.
 pub mod secret {
     pub use drigs_client::api::secret::{SecretOwner, SecretValue, SecretView, check_name};

@@ -219,6 +219,8 @@ class Handler(BaseHTTPRequestHandler):
             samples = [{"milli_cpus": 900, "memory_mib": 100 * at, "vram_mib": 34 << 10, "gpu_percent": None if at == 7 else at % 100} for at in range(120)]
             node = {**summary, "attempt_id": f"{id}.{index}.1", "node": 0, "worker": "hopper-1", "started_at": job["started_at"], "ended_at": None, "series": {"step_ms": 64_000, "samples": samples}}
             return self.json({"attempts": [node], "total": summary, "more": 0})
+        if part == "curves":
+            return self.json([{"task_id": f"{id}.{it}", "curves": [], "error": None} for it in query["tasks"][0].split(",")])
         if part == "logs":
             return self.logs(job)
         return self.json({**job, "held_by": "ada" if job["reason"] == "HELD" else None, "waits_for": [], "task_list": self.cluster.tasks(job)[:10]})

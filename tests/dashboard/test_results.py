@@ -168,6 +168,39 @@ class Results(JobCase):
         self.page.wait("document.querySelector('.scatter').ariaLabel === 'Duration against Task'")
         self.assertEqual([round(it) for it in self.positions("bottom")], [95, 50, 5])
 
+    def test_the_first_plot_shows_a_value_that_varies(self) -> None:
+        self.open([{"results": {"a": "1", "epoch": str(at), "b": str(at), "test_loss": "3", "val_loss": str(at)}} for at in (1, 2)])
+        self.assertEqual(self.page.run("document.querySelector('.scatter').ariaLabel"), "val_loss against Task")
+
+    def test_curves_are_overlaid_stay_text_and_follow_the_run(self) -> None:
+        """jumaffre/cimetrics#96: a NaN broke the axis."""
+
+        def answer(*values: float | None) -> None:
+            curve = {"axis": "step", "steps": list(range(len(values))), "values": values, "thinned": False}
+            curves = [{**curve, "name": "a", "values": [1] * len(values)}, {**curve, "name": fake.HOSTILE}]
+            self.cluster.responses["/v1/jobs/1/curves"] = [
+                {"task_id": "1.0", "curves": curves, "error": None},
+                {"task_id": "1.1", "curves": curves, "error": fake.HOSTILE},
+            ]
+
+        answer(4, None, 2, 0)
+        self.page.size(360, 900)
+        self.open([{"status": "RUNNING", "parameters": {"p": value}} for value in ("1", fake.HOSTILE)])
+        self.assertEqual(self.texts(".curves .tasks a"), ["Task 0 p=1 0", f"Task 1 p={fake.HOSTILE} 0"])
+        paths = self.page.run("[...document.querySelectorAll('.curves path')].map((it) => it.getAttribute('d'))")
+        self.assertEqual(paths, ["M30.0 30.0h0M656.7 500.0h0L970.0 970.0"] * 2)
+        self.page.sees(f"Task 1: {fake.HOSTILE}")
+        self.assertEqual(self.texts("main img"), [])
+        self.assertLessEqual(self.page.run("document.documentElement.scrollWidth"), 360)
+        answer(4, None, 2, 0, 0.4711)
+        self.page.sees("0.4711")
+        self.show("results?jobs=1&curve=a")
+        self.assertEqual(self.texts(".curves .tasks b"), ["1", "1"])
+
+    def test_private_results_are_called_private(self) -> None:
+        self.open([{"results_error": "the results are private: job 1 belongs to ada"}] * 2)
+        self.assertEqual(self.texts(".results > p, .results .explanation"), ["The results are private: job 1 belongs to ada"])
+
     def test_a_large_job_is_read_once_up_to_the_limit(self) -> None:
         self.open([{"results": {"score": str(index)}} for index in range(1200)])
         self.page.sees("the first 1,000 of 1,200 tasks. For all of them, run drigs results 1")

@@ -1,13 +1,20 @@
-"""A problem in storing results never repeats a command that succeeded, and the results stay within reach."""
+"""A problem in storing results never repeats a command that succeeded, and the results stay within reach.
+
+A task's curves have each step once, while it runs and after it ends.
+"""
 
 import json
 import os
 import shutil
 import tempfile
 from pathlib import Path
+from typing import Any
+from urllib.error import HTTPError
+from urllib.request import Request
 
 from cluster import ClusterTest
-from drigs_testing import wait_for
+from drigs_testing import TIMEOUT, wait_for
+from storage_helpers import HTTP
 
 
 class Results(ClusterTest):
@@ -107,3 +114,83 @@ class Results(ClusterTest):
             self.drigs("cp", "--from", "store", f"{job}.{task}:", task)
             self.assertEqual((self.dir / f"{task}/my runs/{value}/a.pt").read_text(), f"{value}\n")
             self.assertIn(f"/saved/{value}\n", (self.dir / f"{task}/log-{value}").read_text())
+
+    def curves(self, job: int, *flags: object) -> dict:
+        (task,) = self.cluster.json("results", job, "--curves", *flags)
+        return {it["name"]: list(zip(it["steps"], it["values"], strict=True)) for it in task["curves"]}
+
+    def test_live_results_and_curves_outlast_restarts_a_retry_and_the_workers_copy(self) -> None:
+        """tensorflow/tensorboard#3732: a resumed run repeated the steps after its checkpoint."""
+        worker, controller = self.cluster.workers[0], self.cluster.controllers[0]
+        self.drigs("secret", "set", "KEY", input="hunter22")
+        line = """printf '{"step": %s, "loss": %s, "=<b>%s": -1, "id": "007"}\\n' $step $DRIGS_ATTEMPT.5 $KEY >>$DRIGS_RESULTS_FILE"""
+        script = f"""for step in $(seq $((2 * DRIGS_ATTEMPT - 1)) 4); do {line}; done; echo trained
+            [ $DRIGS_ATTEMPT = 2 ] || {{ until [ -e /var/tmp/crash ]; do sleep 0.1; done; exit 1; }}"""
+        job = self.cluster.submit("--files", "x", "--secret", "KEY", "--retry", 1, "--", "sh", "-ec", script)
+        numbers = {"step": 4, "loss": 1.5, "=<b>********": -1}
+        for daemon in None, worker, controller:
+            if daemon:
+                daemon.kill()
+                daemon.start()
+                self.cluster.leader()
+            wait_for("live results", lambda: self.cluster.json("results", job)[0].get("numbers") == numbers)
+            wait_for("live curves", lambda: self.curves(job).get("loss") == [(step, 1.5) for step in (1, 2, 3, 4)])
+        self.assertEqual(self.task(job)["results"]["values"]["id"], "007")
+
+        (worker.dir / "scratch/crash").touch()
+        self.cluster.wait_for_state(job, "COMPLETED")
+        kept = [worker.data / f"finished/{job}.0.{number}" for number in (1, 2)]
+        wait_for("the attempts to be archived", lambda: all(it.exists() for it in kept))
+        for path in kept:
+            shutil.rmtree(path)
+        self.assertEqual(self.curves(job, "--key", "loss"), {"loss": [(1, 1.5), (2, 1.5), (3, 2.5), (4, 2.5)]})
+        rows = self.drigs("results", job, "--curves", "-o", "csv").stdout.splitlines()
+        self.assertEqual(rows[:2], ["task_id,name,axis,step,value", f"{job}.0,'=<b>********,step,1,-1"])
+        self.assertEqual(self.drigs("logs", job).stdout, "trained\n")
+        self.drigs("storage", "delete", job)
+        self.assertIn("no task has a curve", self.drigs("results", job, "--curves").stderr)
+
+    def test_a_restored_results_file_continues_its_curves(self) -> None:
+        script = """for step in 1 2 3; do echo '{"epoch": '$step', "loss": 1}' >>$DRIGS_RESULTS_FILE; done
+            echo saved >$DRIGS_CHECKPOINT_DIR/last.ckpt; exit 1"""
+        first = self.finish("FAILED", script, "--checkpoint-sync")
+        script = """echo '{"epoch": 3, "loss": NaN}' >>$DRIGS_RESULTS_FILE"""
+        second = self.cluster.json("rerun", first, "--resume", "--", "sh", "-c", script)
+        self.cluster.wait_for_state(second["job_id"], "COMPLETED")
+        self.assertEqual(self.curves(second["job_id"]), {"loss": [(1, 1), (2, 1), (3, None)]})
+        self.assertEqual(self.curves(first), {"loss": [(1, 1), (2, 1), (3, 1)]})
+
+    def test_http_has_numbers_and_curves_for_those_who_may_read_the_output(self) -> None:
+        ann, bob = self.cluster.token("dora"), self.cluster.token("emil")
+        script = """printf '{"loss": 9}\\n{"loss": 1e-05, "seed": 9007199254740993, "gap": NaN}' >$DRIGS_RESULTS_FILE"""
+        job = self.finish("COMPLETED", script, "--array", "0-32", "-c", "0.1", token=ann)
+
+        def get(path: str, token: str = bob) -> tuple[int, Any]:
+            request = Request(f"{self.cluster.controllers[0].url}/v1/jobs/{job}{path}", headers={"Authorization": f"Bearer {token}"})
+            try:
+                response = HTTP.open(request, timeout=TIMEOUT)
+            except HTTPError as error:
+                response = error
+            with response:
+                return response.status, json.load(response)
+
+        task = get("/tasks")[1][0]
+        self.assertEqual((task["numbers"], task["results"]["loss"]), ({"loss": 1e-05, "seed": 9007199254740993}, "1e-05"))
+        curve = {"name": "loss", "axis": "line", "steps": [1, 2], "values": [9, 1e-05], "thinned": False}
+        expected = [{"task_id": f"{job}.{index}", "curves": [curve], "error": None} for index in range(33)]
+        self.assertEqual(get("/curves")[1] + get("/curves?cursor=31")[1], expected)
+        self.assertEqual(self.cluster.json("results", job, "--curves"), expected)
+        self.assertEqual(get("/curves?tasks=2&key=other")[1][0]["curves"], [{**curve, "steps": [], "values": []}])
+        self.assertEqual([get(it)[0] for it in (".33/curves", "/curves?tasks=a", ".1/curves?tasks=1")], [404, 400, 400])
+
+        self.drigs("settings", "set", "--private-jobs", "true")
+        self.addCleanup(self.drigs, "settings", "set", "--private-jobs", "false")
+        self.assertEqual([get("/curves", token)[0] for token in (ann, bob)], [200, 403])
+        task = get("/tasks")[1][0]
+        self.assertEqual((task["numbers"], task["results"]), ({}, {}))
+        self.assertIn("are private", task["results_error"])
+        self.assertRegex(self.drigs("results", job, token=bob).stderr, r"\Adrigs: warning: the results are private.*\n\Z")
+        for flags in ["--curves"], ["--sort", "loss"]:
+            self.assertIn("are private", self.error("results", job, *flags, token=bob))
+        self.drigs("grant", job, "emil", token=ann)
+        self.assertEqual(get(".0/curves"), (200, expected[:1]))

@@ -1,5 +1,7 @@
 //! `drigs results`: prints the parameters and results of the tasks of jobs.
 
+mod curves;
+
 use std::{cmp::Ordering, collections::BTreeSet};
 
 use clap::Args;
@@ -9,8 +11,8 @@ use crate::context::pages;
 use crate::job::lookup::JobArg;
 use crate::screen::csv;
 use crate::{Cell, Failure, Format, Screen, Session, Table};
-use drigs_client::api::{MAX_PAGE_SIZE, TargetRef, TaskFilter, TaskView};
-use drigs_core::model::{Collect as _, Millis, Sort as _, counted};
+use drigs_client::api::{MAX_PAGE_SIZE, TargetRef, TaskFilter, TaskView, results::PRIVATE};
+use drigs_core::model::{Collect as _, Millis, Sort as _, TaskId, counted};
 
 /// Maximum number of tasks, which all must be in memory to be sorted.
 const MAX_TASKS: usize = 100_000;
@@ -30,16 +32,26 @@ pub struct ResultsArgs {
     /// Sort highest first
     #[arg(short, long, requires = "sort", visible_alias = "desc")]
     reverse: bool,
+    /// Print every point of the curves that appended lines form, instead of the last values
+    #[arg(long, conflicts_with = "sort")]
+    curves: bool,
+    /// With --curves: print only the curves with this name
+    #[arg(long, value_name = "KEY", requires = "curves")]
+    key: Option<String>,
 }
 
 const EXAMPLES: &str = "\
 Examples:
   drigs results 12 --sort loss
   drigs results 12 13 --sort accuracy --reverse -o csv
+  drigs results 12 --curves --key loss -o csv
 
 A task reports results by writing a JSON object to the file $DRIGS_RESULTS_FILE:
   drigs submit --project --sweep lr=0.1,0.01 -- \\
-    sh -c 'python train.py --lr $lr && cp metrics.json $DRIGS_RESULTS_FILE'";
+    sh -c 'python train.py --lr $lr && cp metrics.json $DRIGS_RESULTS_FILE'
+
+A running task shows what it last wrote. Lines that it appends form curves:
+  {\"step\": 100, \"loss\": 0.31}";
 
 /// A column of parameters or of results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,14 +62,21 @@ enum Key<'a> {
 
 pub async fn run(args: ResultsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let targets = JobArg::resolve_all(&args.jobs.unwrap_or(vec![JobArg::Last]), session).await?;
-    let tasks = fetch(&targets, session).await?;
+    let (ids, tasks) = fetch(&targets, session).await?;
+    if args.curves {
+        return curves::run(&ids, args.key, session).await;
+    }
     let keys = Vec::from_iter(tasks.iter().flat_map(Key::all_of).into_set());
     let mut rows = Vec::from_iter(&tasks);
     warn(&tasks, &keys, &mut session.screen);
     if let Some(name) = &args.sort {
         let key = keys.iter().find(|key| key.header(&keys) == *name).ok_or_else(|| {
             let known = Vec::from_iter(keys.iter().take(20).map(|it| it.header(&keys))).join(", ");
-            let hint = if keys.is_empty() { "there are none yet" } else { "choose one of: " };
+            let hint = match keys.is_empty() {
+                true if tasks.iter().any(|it| private_notice(it).is_some()) => PRIVATE,
+                true => "there are none yet",
+                false => "choose one of: ",
+            };
             Failure::usage(format!(
                 "--sort: no task has a result or parameter `{name}`; {hint}{known}"
             ))
@@ -77,14 +96,19 @@ pub async fn run(args: ResultsArgs, session: &mut Session<'_>) -> Result<(), Fai
     }
 }
 
-/// Returns the tasks of `targets`, each once.
-async fn fetch(targets: &[TargetRef], session: &Session<'_>) -> Result<Vec<TaskView>, Failure> {
+/// Returns the tasks of `targets`, each once, and their IDs.
+async fn fetch(
+    targets: &[TargetRef],
+    session: &Session<'_>,
+) -> Result<(Vec<TaskId>, Vec<TaskView>), Failure> {
     let (mut tasks, mut seen) = (Vec::new(), BTreeSet::new());
     for (job, index) in targets.iter().map(|it| (it.job(), it.index())) {
         let filter = TaskFilter { job, index, states: vec![], limit: MAX_PAGE_SIZE, after: None };
         let mut listing = pages::tasks(session.api, filter, session.consistency);
         while let Some(task) = listing.try_next().await? {
-            tasks.extend(seen.insert((job, task.index)).then_some(task));
+            tasks.extend(
+                seen.insert((job, task.index)).then_some((TaskId { job, index: task.index }, task)),
+            );
             if tasks.len() > MAX_TASKS {
                 return Err(Failure::failed(format!(
                     "with job {job}, there are more than {MAX_TASKS} tasks; read them in pages from GET /v1/jobs/{job}/tasks"
@@ -95,18 +119,25 @@ async fn fetch(targets: &[TargetRef], session: &Session<'_>) -> Result<Vec<TaskV
             return Err(Failure::not_found(format!("job {job} has no task {index}")));
         }
     }
-    Ok(tasks)
+    Ok(tasks.into_iter().unzip())
+}
+
+fn private_notice(task: &TaskView) -> Option<&String> {
+    task.results.as_ref()?.error.as_ref().filter(|it| it.starts_with(PRIVATE))
 }
 
 fn warn(tasks: &[TaskView], keys: &[Key<'_>], screen: &mut Screen<'_>) {
+    let private = tasks.iter().filter_map(private_notice).into_set();
+    screen.warn(&private);
+    let readable = tasks.iter().filter(|it| private_notice(it).is_none());
     let errors =
-        tasks.iter().filter_map(|it| Some((&it.task_id, it.results.as_ref()?.error.as_ref()?)));
+        readable.filter_map(|it| Some((&it.task_id, it.results.as_ref()?.error.as_ref()?)));
     for (task, error) in errors.clone().take(MAX_WARNINGS) {
         screen.note(format!("drigs: warning: task {task}: {error}"));
     }
     match errors.count() {
-        0 if !keys.iter().any(|key| matches!(key, Key::Result(_))) => screen.note(
-            "no task has results yet; they are read from $DRIGS_RESULTS_FILE when a task ends; see `drigs results -h`",
+        0 if private.is_empty() && !keys.iter().any(|key| matches!(key, Key::Result(_))) => screen.note(
+            "no task has results yet; a task reports them in the file $DRIGS_RESULTS_FILE; see `drigs results -h`",
         ),
         count if count > MAX_WARNINGS => {
             let tasks = counted(count, "task");

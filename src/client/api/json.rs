@@ -5,7 +5,7 @@
 use serde::{Serialize, Serializer, ser};
 use serde_json::{Error, Map, Value};
 
-use super::views::worker_state;
+use super::{results::number, views::worker_state};
 
 /// Converts an API response to user-facing JSON.
 pub fn to_value(view: &impl Serialize) -> Value {
@@ -51,6 +51,11 @@ fn standard_field(of_struct: &str, key: &str, value: &Value) -> Option<(&'static
         ("Reservation", "from") => ("starts_at", with_unit("Timestamp", value.clone())),
         ("Reservation", "until") => ("ends_at", with_unit("Timestamp", value.clone())),
         ("Policy", "ageing") => ("ageing_interval", with_unit("Millis", value.clone())),
+        ("TaskView", "results") => {
+            let texts = value["values"].as_object().into_iter().flatten();
+            let numbers = texts.filter_map(|(name, it)| Some((name, number(it.as_str()?)?)));
+            ("numbers", numbers.collect())
+        }
         ("UsageReport", "unheard") => ("unreachable", value.clone()),
         ("WorkerView", "confinement") => ("isolation", value.clone()),
         ("WorkerView" | "MachineWorker", "heard_ms_ago") => {

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Numbers are big-endian. `length` counts the bytes between its two copies, so the file can be read from either end. `rank` is
-//! `u32::MAX` for an output that all processes share.
+//! `u32::MAX` for an output that all processes share. A finished log can end with a record of [`CURVES_RANK`].
 
 use std::ops::Range;
 
@@ -27,6 +27,9 @@ use drigs_core::model::Timestamp;
 pub const FILE: &str = "log";
 /// Maximum amount of output in one record.
 pub const MAX_OUTPUT_BYTES: usize = 256 << 10;
+/// The rank that stands for an attempt's [curves](crate::api::results::TaskCurves::encode), in a record and in a request to a
+/// worker. No process has it, so readers of the output skip such a record.
+pub const CURVES_RANK: u32 = u32::MAX - 1;
 const MAGIC: &[u8] = b"DRIGSLG1";
 const HEADER_BYTES: u64 = 17;
 /// Maximum size of a record, including its timestamps.
@@ -126,6 +129,19 @@ impl Log {
 
     pub fn has_rank(&self, rank: u32) -> bool {
         rank.checked_sub(self.header.first_rank).is_some_and(|index| index < self.header.ranks)
+    }
+
+    /// Returns the attempt's encoded curves, if the log ends with them.
+    pub async fn curves(&self) -> Result<Option<Vec<u8>>> {
+        let end = self.tree.summary().size;
+        if end == HEADER_BYTES {
+            return Ok(None);
+        }
+        let length = read(&self.tree, end - 4..end).await?;
+        let size = framed_size(length.first_chunk(), (end - HEADER_BYTES) as usize)?;
+        let framed = read(&self.tree, end - size.ok_or_else(corrupt)? as u64..end).await?;
+        let record = Record::decode(&framed).ok_or_else(corrupt)?;
+        Ok((record.rank == Some(CURVES_RANK)).then_some(record.bytes))
     }
 
     /// Streams a rank's output from offset `from`. If `from` is 0 and `lines` is given, streams only that many last lines.
@@ -269,7 +285,10 @@ mod tests {
     async fn reads_one_rank_from_an_offset_or_its_last_lines() {
         let long = "x".repeat(MAX_OUTPUT_BYTES);
         let other = (0..6).map(|index| (3, index * long.len() as u64, long.as_str()));
-        let records = [(2, 0, "one\ntw")].into_iter().chain(other).chain([(2, 6, "o\nthree\n")]);
+        let records = [(2, 0, "one\ntw")]
+            .into_iter()
+            .chain(other)
+            .chain([(2, 6, "o\nthree\n"), (CURVES_RANK, 0, "no\noutput")]);
         let file = file(&records.collect::<Vec<_>>());
         for (from, lines, expected) in [
             (0, None, "one\ntwo\nthree\n"),

@@ -9,7 +9,7 @@ use crate::api::LogRequest;
 use drigs_core::model::{
     Assignments, AttemptId, AttemptReport, Bytes, Epoch, Gpu, GpuRules, GpuUsage, HostPaths,
     HostStatus, IndexSet, Isolation, LostAfter, Metrics, Millis, MissingPaths, Problem, Removal,
-    RenewalReport, UserName, WorkerId,
+    RenewalReport, Results, UserName, WorkerId,
 };
 /// A worker's registration, as stored in the Raft log.
 pub use drigs_core::state::RegisterWorker;
@@ -126,6 +126,9 @@ pub struct Report {
     /// The memory that attempts hold beyond their requests.
     #[doc(hidden)]
     pub excess_memory: Vec<(AttemptId, Bytes)>,
+    /// The results of running attempts that have changed since the session's last report.
+    #[doc(hidden)]
+    pub results: Vec<(AttemptId, Results)>,
 }
 
 /// A message from a controller to a worker.

@@ -4,6 +4,7 @@ pub(crate) mod event_rows;
 pub(crate) mod events;
 pub(crate) mod history_file;
 pub(crate) mod job_metrics;
+pub(crate) mod live_results;
 pub(crate) mod meter;
 pub(crate) mod recorder;
 pub(crate) mod usage;

@@ -1,5 +1,6 @@
 //! Serves the output of jobs.
 
+pub(crate) mod curves;
 pub(crate) mod log_broker;
 pub(crate) mod log_tail;
 pub(crate) mod output;

@@ -209,7 +209,7 @@ impl OutputReader {
     }
 
     /// Asks `worker` to stream a task's output. Returns the stream and the number of the attempt that wrote it.
-    async fn open_logs_on(
+    pub(super) async fn open_logs_on(
         &self,
         worker: WorkerId,
         request: &LogRequest,

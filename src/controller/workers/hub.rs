@@ -19,7 +19,7 @@ use uuid::Uuid;
 use crate::raft::Raft;
 use crate::{
     auth::audit::audit,
-    history::{job_metrics::LiveMetrics, meter::Meter},
+    history::{job_metrics::LiveMetrics, live_results::LiveResults, meter::Meter},
     leadership::{reconcile, term::Term},
     logs::log_broker::LogBroker,
     workers::{assignment_limit, deletions, path_queries::PathQueries},
@@ -52,6 +52,7 @@ pub struct Sessions {
     pub meter: Meter,
     pub metrics: LiveMetrics,
     pub paths: PathQueries,
+    pub(crate) results: LiveResults,
     /// Notified for each report with [`Report::slow_datasets`].
     pub(crate) slow_download: Notify,
 }
@@ -94,6 +95,7 @@ impl Sessions {
             meter,
             metrics: LiveMetrics::default(),
             paths: PathQueries::default(),
+            results: LiveResults::default(),
             slow_download: Notify::new(),
         })
     }
@@ -115,7 +117,7 @@ impl Sessions {
                 let name = &state.workers.get(&worker)?.name;
                 if id.is_preparation() {
                     return preparation::permitted(state, job, worker)
-                        .map(|_| format!("{name} prepares the job in advance, and is {text}"));
+                        .map(|_| format!("{name} prepares the job in advance, while the job waits; the worker is {text}"));
                 }
                 state
                     .assigned_node(id, worker)
@@ -487,6 +489,8 @@ impl Session {
     /// Handles a worker's periodic status report: renews its lease, commits the reported changes through Raft, and replies with the
     /// tasks that it should run. Returns false if the session should end.
     async fn handle_report(&mut self, report: &Report, sent: &mut Sent) -> bool {
+        // The worker sends each change once, so no early return may skip this.
+        self.hub.raft.read(|state| self.hub.results.record(state, self.worker, &report.results));
         if !self.term.renew(self.worker) {
             // Without a quorum this leader's state may be stale, so it must not reply.
             return true;

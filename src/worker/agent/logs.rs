@@ -6,9 +6,11 @@ use futures::Stream;
 use tracing::debug;
 
 use crate::data::attempt_dir::{AttemptDir, DataDir};
+use crate::data::curves;
 use crate::data::output::{self, Chunk, times};
 use crate::system::clock::wall_clock;
 use drigs_client::api::{ApiError, ErrorKind, LogChunk, LogRequest, Printed};
+use drigs_client::blob::log::CURVES_RANK;
 use drigs_client::rpc::hub_client::HubClient;
 use drigs_core::model::{AttemptId, TaskId};
 
@@ -46,6 +48,10 @@ fn chunks(
     futures::stream::try_unfold(Progress::New(dir, request), |progress| async move {
         // The first chunk is sent even if it is empty, so that the client gets a prompt reply for a quiet job.
         let (mut position, is_first) = match progress {
+            Progress::New(dir, request) if request.rank == Some(CURVES_RANK) => {
+                let chunk = blocking(move || read_curves(&dir, &request)).await??;
+                return Ok(Some((chunk, Progress::Done)));
+            }
             Progress::New(dir, request) => (blocking(move || locate(dir, &request)).await??, true),
             Progress::At(position) => (position, false),
             Progress::Done => return Ok(None),
@@ -104,6 +110,23 @@ enum Progress {
     New(DataDir, LogRequest),
     At(Position),
     Done,
+}
+
+/// Returns an attempt's encoded curves. Looks in the order in which its directory moves.
+fn read_curves(data: &DataDir, request: &LogRequest) -> Result<LogChunk, ApiError> {
+    let attempt = AttemptId { task: request.task, number: request.attempt.unwrap_or_default() };
+    let bytes = match curves::read(&data.attempt(attempt)).map_err(internal)? {
+        Some(bytes) => Some(bytes),
+        None => curves::read(&data.find(attempt).ok_or_else(|| not_found(attempt.task))?)
+            .map_err(internal)?,
+    };
+    Ok(LogChunk {
+        attempt,
+        offset: 0,
+        dropped: 0,
+        bytes: bytes.unwrap_or_default(),
+        times: Vec::new(),
+    })
 }
 
 fn locate(data: DataDir, request: &LogRequest) -> Result<Position, ApiError> {

@@ -11,6 +11,7 @@ pub mod driver;
 pub mod gpu;
 mod health;
 mod launch;
+mod live_results;
 mod logs;
 mod membership;
 mod metrics;
@@ -294,7 +295,8 @@ impl Agent {
             let is_in_setup = !runner.in_setup().is_empty();
             let is_idle = !runner.attempts.needs_report;
             let heartbeat_at = reported_at + lease / REPORTS_PER_LEASE;
-            let due_at = runner.start_report_at.map_or(heartbeat_at, |at| at.min(heartbeat_at));
+            let due = [runner.start_report_at, runner.results.report_at];
+            let due_at = due.into_iter().flatten().fold(heartbeat_at, Instant::min);
             tokio::select! {
                 () = self.shutdown.cancelled() => return Ok(SessionEnd::Shutdown),
                 message = inbound.next() => {

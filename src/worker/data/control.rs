@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::attempt_dir::{AttemptDir, DataDir, Exit, Intent};
 use crate::system::clock::BootTime;
-use drigs_core::model::{AttemptId, Millis};
+use drigs_core::model::{AttemptId, Millis, Results};
 
 /// A message to a shim. Each replaces the file that the agent could not write.
 #[derive(Debug, Serialize, Deserialize)]
@@ -31,6 +31,8 @@ pub enum ToAgent {
     Unpausable,
     /// The job has started with this [warning](Exit::warning). If the message is lost, the exit record still has it.
     Warning(String),
+    /// The latest values in the job's results file. The shim repeats this message.
+    Results(Results),
 }
 
 /// The socket in an attempt's directory on which its shim receives [`ToShim`] messages.

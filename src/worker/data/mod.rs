@@ -6,6 +6,7 @@ pub(crate) mod checkpoint_dir;
 pub(crate) mod compile_caches;
 pub mod contact;
 pub(crate) mod control;
+pub(crate) mod curves;
 pub(crate) mod datasets;
 pub mod output;
 pub(crate) mod results;

@@ -1,7 +1,7 @@
 //! Reads the file in which a job reports its results.
 
 use std::{
-    fs::{self, OpenOptions, Permissions},
+    fs::{self, File, OpenOptions, Permissions},
     io::{self, Read as _, Seek as _, SeekFrom},
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
@@ -19,7 +19,7 @@ pub const FILE: &str = "results.json";
 /// Where a container sees the file's directory.
 pub const CONTAINER_DIR: &str = "/drigs-results";
 /// Of a larger file, only the end is read, where appended lines have their last values.
-const MAX_FILE_BYTES: u64 = 1 << 20;
+pub const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Returns the file's path. A job that cannot write to the attempt's directory gets a subdirectory, so that it can also rename a
 /// finished file into place.
@@ -39,7 +39,7 @@ pub fn create_dir(dir: &AttemptDir, file: &Path, account: Option<&Account>) -> i
 
 /// Returns the job's results, or `None` if it wrote no file.
 pub fn read(dirs: &JobDirs) -> Option<Results> {
-    let (mut results, problem) = match read_file(&dirs.results_file, dirs.account.as_ref()) {
+    let (mut results, problem) = match open(dirs).and_then(read_end) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
         Err(error) if error.raw_os_error() == Some(libc::ELOOP) => {
             (Results::default(), String::from("is a symbolic link; copy the file instead"))
@@ -60,16 +60,21 @@ pub fn read(dirs: &JobDirs) -> Option<Results> {
     Some(results)
 }
 
-/// Also returns the offset of the bytes. The shim may be root, so it reads only a regular file of the job's own.
-fn read_file(path: &Path, account: Option<&Account>) -> io::Result<(Vec<u8>, u64)> {
+/// Opens the results file. The shim may be root, so it opens only a regular file of the job's own.
+pub fn open(dirs: &JobDirs) -> io::Result<File> {
     let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
-    let mut file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
+    let file = OpenOptions::new().read(true).custom_flags(flags).open(&dirs.results_file)?;
     let metadata = file.metadata()?;
-    if !metadata.is_file() || account.is_some_and(|it| it.uid != metadata.uid()) {
+    if !metadata.is_file() || dirs.account.as_ref().is_some_and(|it| it.uid != metadata.uid()) {
         return Err(io::Error::other("it is not a regular file of the job's user"));
     }
-    let mut bytes = Vec::new();
-    let offset = file.seek(SeekFrom::Start(metadata.len().saturating_sub(MAX_FILE_BYTES)))?;
+    Ok(file)
+}
+
+/// Also returns the offset of the bytes.
+fn read_end(mut file: File) -> io::Result<(Vec<u8>, u64)> {
+    let (mut bytes, size) = (Vec::new(), file.metadata()?.len());
+    let offset = file.seek(SeekFrom::Start(size.saturating_sub(MAX_FILE_BYTES)))?;
     file.take(MAX_FILE_BYTES).read_to_end(&mut bytes).map(|_| (bytes, offset))
 }
 

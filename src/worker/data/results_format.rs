@@ -16,7 +16,7 @@ const MAX_INVALID_PARTS: usize = 100;
 
 type Object<'a> = BTreeMap<String, &'a RawValue>;
 /// `None` stands for `null`.
-type Values = BTreeMap<String, Option<String>>;
+pub type Values = BTreeMap<String, Option<String>>;
 
 /// Reads a sequence of JSON documents. A later value replaces an earlier one of the same name.
 pub fn parse(bytes: &[u8]) -> Results {
@@ -61,6 +61,17 @@ pub fn parse(bytes: &[u8]) -> Results {
         values: values.into_iter().filter_map(|(name, it)| Some((name, it?))).into_map(),
         ..results
     }
+}
+
+/// Reads a line that is exactly one object and is not indented, as part of a larger document would be.
+pub fn parse_line(line: &str) -> Option<Values> {
+    let read = |text: &str| {
+        let (members, mut values) = (from_str::<Object<'_>>(text).ok()?, Values::new());
+        members.into_iter().for_each(|(name, it)| _ = flatten(name, it.get(), &mut values));
+        Some(values)
+    };
+    let line = Some(line).filter(|it| it.starts_with('{') && it.ends_with('}'))?;
+    read(line).or_else(|| read(&quote_words(line)))
 }
 
 pub fn add_problem(results: &mut Results, problem: &str) {
@@ -145,6 +156,10 @@ fn flatten_document(text: &str, is_whole: &mut bool) -> Option<Values> {
 
 /// Adds a value, or the members of an object. Returns whether nothing was lost.
 fn flatten(name: String, text: &str, values: &mut Values) -> bool {
+    // Most values are numbers, and failing to parse one as something else is slow.
+    if text.starts_with(|it: char| it == '-' || it.is_ascii_digit()) {
+        return values.insert(name, Some(text.to_owned())).is_none();
+    }
     // Escapes would hide a secret from the masking, so only a list without them stays text.
     let list = from_str::<Vec<&RawValue>>(text).ok().filter(|_| text.contains('\\'));
     let items = list.map(|it| (0..).map(|index: u32| index.to_string()).zip(it).into_map());

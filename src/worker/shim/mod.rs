@@ -18,6 +18,7 @@ mod oom_kills;
 pub mod output;
 pub(crate) mod pool;
 pub(crate) mod port;
+mod results;
 mod reuse;
 mod scope;
 mod scratch;

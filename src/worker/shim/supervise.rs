@@ -24,6 +24,7 @@ use super::{
     members::Members,
     oom_kills::{OomKills, OwnLimit},
     output::CHECK_INTERVAL,
+    results::Follower,
     reuse::{ANNOUNCE_DELAY, Reuse},
     scratch, shutdown,
     start::{self, StartError},
@@ -38,15 +39,15 @@ use crate::data::attempt_dir::{
     orphans, write_line,
 };
 use crate::data::control::{AGENT_SOCKET, ToAgent, notify_agent};
+use crate::data::secrets;
 use crate::data::settings::setup::{MAX_SETUP_TIME, SETUP_DONE};
 use crate::data::symptom::{Finding, Symptom};
-use crate::data::{self, secrets};
 use crate::system::cgroup::Group;
 use crate::system::clock::{BootTime, wall_clock};
 use crate::system::env::INTERACTIVE;
 use crate::system::sys::{self, SingleThreaded, Usage};
 use drigs_client::telemetry::print_stderr;
-use drigs_core::model::{Collect as _, EndReason, Millis, Timestamp, submit_context::Variables};
+use drigs_core::model::{EndReason, Millis, Timestamp, submit_context::Variables};
 
 /// How long the other ranks may keep running after one rank fails. The first rank to exit may only have noticed a peer's crash,
 /// so this gives that peer time to exit with its own error.
@@ -98,7 +99,7 @@ pub struct Shim {
     _env_file: Option<File>,
     /// The locks that keep the job's caches and temporary directories from being deleted.
     locks: Vec<File>,
-    masker: Option<Masker>,
+    results: Follower,
     /// How long the job's [setup] took, without pauses. `None` while it lasts.
     setup_time: Option<Millis>,
     /// How many of the job's main processes (one per rank) had exited at the last check. Used to notice new exits.
@@ -168,7 +169,7 @@ impl Shim {
             inbox,
             tracker: Tracker::new(&launch, started),
             locks,
-            masker,
+            results: Follower::new(masker),
             setup_time: launch.setup.is_none().then_some(Millis(0)),
             launch,
             members,
@@ -236,6 +237,7 @@ impl Shim {
                 self.exec.accept(proof, &self.dir, &self.launch, self.members.processes());
                 self.steps.accept(proof, &self.launch);
                 self.check_limits(now);
+                self.send_results();
             }
             self.oom_kills.forget_old(now);
             if self.escalate(now) == Some(StopStep::GiveUp) {
@@ -493,15 +495,17 @@ impl Shim {
         written.sync()
     }
 
-    fn read_results(&mut self) {
-        let results = self.launch.dirs.as_deref().and_then(data::results::read);
-        let Some((exit, mut results)) = self.exit.as_mut().zip(results) else { return };
-        if let Some(masker) = &self.masker {
-            let mask = |text: &str| masker.mask_text(text);
-            results.values =
-                results.values.iter().map(|(name, it)| (mask(name), mask(it))).into_map();
+    fn send_results(&mut self) {
+        let dirs = self.launch.dirs.as_deref();
+        if let Some(results) = dirs.and_then(|dirs| self.results.poll(dirs, &self.dir)) {
+            notify_agent(&self.data, self.launch.attempt, Some(&ToAgent::Results(results)));
         }
-        data::results_format::fit(&mut results);
+    }
+
+    fn read_results(&mut self) {
+        let dirs = self.launch.dirs.as_deref();
+        let results = dirs.and_then(|dirs| self.results.finish(dirs, &self.dir));
+        let Some((exit, results)) = self.exit.as_mut().zip(results) else { return };
         if let Some(error) = &results.error {
             let _ = self.dir.append_notice(error);
         }

@@ -263,6 +263,7 @@ fn ended(attempt: AttemptId, epoch: Epoch) -> AttemptReport {
 
 fn report(number: u64, attempts: Vec<AttemptReport>) -> Report {
     Report {
+        results: Vec::new(),
         problems: Vec::new(),
         without_room: Vec::new(),
         releasable: Vec::new(),

@@ -20,6 +20,7 @@ mod policy;
 mod project;
 mod remote;
 mod request_size;
+mod results;
 mod secret;
 mod session;
 mod spec;

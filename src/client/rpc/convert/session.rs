@@ -11,8 +11,8 @@ use crate::rpc::{
 };
 use drigs_core::model::{
     AttemptId, AttemptReport, Bytes, Ending, ForeignProgram, Gpu, GpuHealth, GpuUsage, HostPaths,
-    HostStatus, MilliCpus, Millis, MissingPaths, Phase, Problem, Removal, TokenHash, UserName,
-    VramGuard,
+    HostStatus, MilliCpus, Millis, MissingPaths, Phase, Problem, Removal, Results, TokenHash,
+    UserName, VramGuard,
 };
 use drigs_core::state::RegisterWorker;
 
@@ -34,6 +34,7 @@ message!(MissingPaths <=> MissingPaths { directory, environments, dataset_paths,
 message!((AttemptId, String) <=> AttemptWarning { attempt, text });
 message!((AttemptId, Millis) <=> Releasable { attempt, since_exit_ms });
 message!((AttemptId, Bytes) <=> ExcessMemory { attempt, size_bytes });
+message!((AttemptId, Results) <=> AttemptResults { attempt, results });
 message!(Hello <=> Hello in "hello." {
     registration where plausible_worker,
     incarnation, cluster_id, is_pinned, owed,
@@ -46,6 +47,7 @@ message!(Report <=> Report {
     outside_memory: outside_memory_bytes,
     activities where bounded_activities,
     problems where bounded_problems,
+    results where bounded_results,
     host where printable_host,
     gpus where plausible_update,
     usage where bounded_usage,
@@ -117,7 +119,7 @@ message!((Uuid, TokenHash) <=> EnrolRequest { worker, hash });
 
 fn reported(outcome: proto::Ending, field: &'static str) -> Checked<Ending> {
     let outcome = Ending::from_proto(outcome, field)?;
-    let results = outcome.results.filter(|it| it.size() <= drigs_core::model::Results::MAX_SIZE);
+    let results = outcome.results.filter(|it| it.size() <= Results::MAX_SIZE);
     Ok(Ending { message: truncated(outcome.message, field)?, results, ..outcome })
 }
 
@@ -169,6 +171,13 @@ fn bounded_activities(
     field: &'static str,
 ) -> Checked<Vec<(AttemptId, String)>> {
     Ok(all.into_iter().filter(|(_, text)| printable(text, field).is_ok()).take(MAX_GPUS).collect())
+}
+
+fn bounded_results(
+    all: Vec<(AttemptId, Results)>,
+    _: &'static str,
+) -> Checked<Vec<(AttemptId, Results)>> {
+    Ok(all.into_iter().filter(|(_, it)| it.size() <= Results::MAX_SIZE).collect())
 }
 
 fn bounded_problems(problems: Vec<Problem>, field: &'static str) -> Checked<Vec<Problem>> {

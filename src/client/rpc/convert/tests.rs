@@ -100,6 +100,7 @@ fn wire_bytes_are_stable() {
     };
     let attempts = vec![ended];
     let report = Report {
+        results: Vec::new(),
         problems: Vec::new(),
         without_room: Vec::new(),
         releasable: Vec::new(),

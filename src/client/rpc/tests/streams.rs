@@ -171,6 +171,7 @@ async fn session_messages_round_trip() {
             outside_memory: Default::default(),
             excess_memory: Vec::new(),
             activities: Vec::new(),
+            results: Vec::new(),
             number: 1,
             attempts: Vec::new(),
             gpus: None,
@@ -198,6 +199,7 @@ async fn session_messages_round_trip() {
             outside_memory: Default::default(),
             excess_memory: Vec::new(),
             activities: Vec::new(),
+            results: vec![(samples::attempt(), samples::task().results.unwrap())],
             number: 2,
             attempts: vec![AttemptReport {
                 attempt: samples::attempt(),

@@ -1,9 +1,9 @@
 //! Lists the tasks of a job. Unfinished tasks are in memory; the details of finished tasks are in the store.
 
-use crate::calls::views;
+use crate::{calls::views, history::live_results::LiveResults};
 use drigs_client::api::{MAX_PAGE_SIZE, TaskFilter, TaskPage, TaskView};
 use drigs_core::model::{
-    Collect as _, Job, JobSpec, Results, Sort as _, Task, TaskId, TaskState, Timestamp,
+    Collect as _, Job, JobId, JobSpec, Results, Sort as _, Task, TaskId, TaskState, Timestamp,
 };
 use drigs_core::state::State;
 
@@ -56,6 +56,15 @@ pub(super) fn add_details(state: &State, page: &mut TaskPage, stored: &[(TaskId,
             // The row describes a run before a requeue. The task then finished without starting again.
             task.attempt = detailed.attempt;
         }
+    }
+}
+
+/// Adds what the running tasks of a page last wrote to their results files.
+pub(super) fn add_live_results(state: &State, job: JobId, page: &mut TaskPage, live: &LiveResults) {
+    for task in page.tasks.iter_mut().filter(|task| !task.status.is_final()) {
+        let id = TaskId { job, index: task.index };
+        let attempt = state.tasks.get(&id).and_then(Task::attempt);
+        task.results = attempt.and_then(|it| live.first(id, it)).map(|(_, results)| results);
     }
 }
 

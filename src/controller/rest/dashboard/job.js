@@ -9,7 +9,7 @@ import { metricsSection, readMetrics } from "./metrics.js";
 import "./output.js";
 import { badge, factList, hasFailed, howItEnded, isActive, isOver, place, section, whyItWaits } from "./parts.js";
 import { artifactsSection, checkpointSection, readArtifacts, readCheckpoint, readService, serviceSection } from "./remote.js";
-import { readTasks, tasksSection } from "./results.js";
+import { readShownCurves, readTasks, tasksSection } from "./results.js";
 import { readHistory, timelineSection } from "./timeline.js";
 import { yaml } from "./yaml.js";
 
@@ -30,25 +30,26 @@ export async function read(visit, signal) {
   // The output shown is that of the task asked for, or of the first that has any; then it stays with that one.
   const chosen = asked[0] ?? [...job.task_list, ...tasks.items].find((it) => it.started_at || it.ended);
   visit.task = chosen?.index;
-  const [artifacts, checkpoint, service, metrics, history] = await Promise.all([
+  const [artifacts, checkpoint, service, metrics, history, curves] = await Promise.all([
     readArtifacts(job, chosen, visit.artifacts, signal),
     readCheckpoint(job, chosen, signal),
     readService(job, signal),
     readMetrics(job, chosen, query.attempt, signal),
     chosen?.attempt ? readHistory(job, chosen, visit.history, signal) : undefined,
+    readShownCurves(tasks.items, query, signal),
   ]);
   Object.assign(visit, { artifacts, history });
-  return { job, explanation, tasks, chosen, artifacts, checkpoint, service, metrics, history };
+  return { job, explanation, tasks, chosen, artifacts, checkpoint, service, metrics, history, curves };
 }
 
-export function draw({ job, explanation, tasks, chosen, artifacts, checkpoint, service, metrics, history }, { query }, refresh) {
+export function draw({ job, explanation, tasks, chosen, artifacts, checkpoint, service, metrics, history, curves }, { query }, refresh) {
   return [
     h("p.crumbs", {}, h("a", { href: listShown(), "data-key": "Escape" }, "Jobs"), ` / ${job.job_id}`),
     h("div.head", {}, h("h1", {}, job.name || `Job ${job.job_id}`, " ", badge(job.status)), actions(job, refresh)),
     h("pre.command.wraps", { tabindex: 0, "aria-label": "Command" }, commandOf(jobFileOf(job.spec).execution)),
     explanationOf(job, explanation, tasks.items),
     history && timelineSection(job, chosen, history, query),
-    tasksSection(job, tasks, chosen, query),
+    tasksSection(job, tasks, curves, chosen, query),
     h("div.beside", { key: "columns" },
       chosen && h("div", {},
         outputOf(job, chosen, query),

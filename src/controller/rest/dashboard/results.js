@@ -1,14 +1,18 @@
 // The table and plot of tasks with their parameters and results, for one job or several.
 
 import { getOptional, getPage } from "./api.js";
+import { curvesFigure, readCurves } from "./curves.js";
 import { h } from "./dom.js";
 import { ago, capital, count, many, moment, now, shortDuration, words } from "./format.js";
 import { badge, empty, howItEnded, isOver, place, queryField, rowLink, section } from "./parts.js";
+import { MAX_TICKS, bestFirst, isCounter, isFiniteNumber, numericScale, rounded } from "./scale.js";
 
 /** @typedef {{ job_id: string, name: string, status: string, is_array: boolean, submitted_at: string, completed_at: string | null, tasks: Record<string, number> }} Job */
 /** @typedef {{ reason: string, exit_code: number | string | null, signal: number | string | null, message: string | null }} Ending */
 /** @typedef {{ task_id: string, index: number, status: string, attempt: number, worker_names: string[], placed_at: string | null, started_at: string | null, ended_at: string | null, ended: Ending | null, parameters?: Record<string, string>, results?: Record<string, string>, results_error?: string | null }} Task */
 /** @typedef {Task & { label: string, href: string, isChosen?: boolean }} Row */
+/** @typedef {import("./curves.js").Curves} Curves */
+/** @typedef {import("./scale.js").Scale} Scale */
 /** @typedef {{ items: Task[], next: string | null }} Page */
 /** @typedef {Record<string, string | undefined>} Query */
 /** @typedef {(change: Record<string, string | number | null>) => string} Link Returns the page's address with a changed query. */
@@ -19,21 +23,14 @@ import { badge, empty, howItEnded, isOver, place, queryField, rowLink, section }
  * @property {(task: Task) => string | undefined} value
  * @property {(task: Row, text: string) => unknown} [draw] Returns the content of a cell, if that is not just its value.
  */
-/**
- * @typedef {object} Scale
- * @property {(text: string) => number} position From 0 to 1.
- * @property {[number, string][]} ticks Positions and their labels.
- * @property {boolean} [isLogarithmic]
- */
 
 const MAX_TASKS = 1000;
 /** Maximum number of columns of parameters and results. */
 const MAX_COLUMNS = 100;
 const MAX_JOBS = 20;
 const MAX_UNCACHED_TASKS = 50;
-const MAX_TICKS = 6;
 const PAGE_ROWS = 25;
-/** Bounds on the time between two reads of an unfinished job. A retry can change a task without changing the job's counts. */
+/** Bounds on the time between two reads of an unfinished job; the first applies while tasks run. A retry can change a task without changing the job's counts. */
 const MIN_AGE_MS = 4000;
 const MAX_AGE_MS = 60_000;
 
@@ -62,19 +59,22 @@ const cache = new Map();
 export const comparison = {
   title: () => "Compare results",
   /** @type {(visit: { query: Query }, signal: AbortSignal) => Promise<unknown>} */
-  read: ({ query }, signal) => Promise.all(jobIds(query).slice(0, MAX_JOBS).map(async (id) => {
-    const job = /^\d+$/.test(id) && await getOptional(`v1/jobs/${id}`, signal);
-    return { id, job, ...(job ? await readTasks(job, {}, signal) : { items: [] }) };
-  })),
-  /** @type {(jobs: (Page & { id: string, job?: Job })[], visit: { query: Query }) => unknown[]} */
-  draw(jobs, { query }) {
+  async read({ query }, signal) {
+    const jobs = await Promise.all(jobIds(query).slice(0, MAX_JOBS).map(async (id) => {
+      const job = /^\d+$/.test(id) && await getOptional(`v1/jobs/${id}`, signal);
+      return { id, job, ...(job ? await readTasks(job, {}, signal) : { items: [] }) };
+    }));
+    return { jobs, curves: await readShownCurves(jobs.flatMap(({ items }) => items), query, signal) };
+  },
+  /** @type {(data: { jobs: (Page & { id: string, job?: Job })[], curves: Curves }, visit: { query: Query }) => unknown[]} */
+  draw({ jobs, curves }, { query }) {
     const rows = jobs.flatMap(({ id, items }) => items.map((task) => ({ ...task, label: task.task_id, href: place(`jobs/${id}`, { task: task.index }) })));
     return [
       h("div.head", {}, h("h1", {}, "Compare results"), queryField("results", query, "jobs", "Job IDs")),
       h("div.choices.path", {}, jobs.map(({ id, job, next }) =>
         (job ? h("a", { href: place(`jobs/${id}`) }, `Job ${id}: ${job.name}`, next && ` (first ${count(MAX_TASKS)} tasks)`) : h("span.bad", {}, `Job ${id} is not available.`)))),
       jobIds(query).length > MAX_JOBS && empty(`Only the first ${MAX_JOBS} jobs are compared.`),
-      rows.length > 0 ? results(rows, [JOB, TASK], query, (change) => place("results", { ...query, ...change })) : empty("Enter job IDs, such as 12, 14, or select jobs in ", h("a", { href: place("jobs", { tab: "all" }) }, "the list"), "."),
+      rows.length > 0 ? results(rows, curves, [JOB, TASK], query, (change) => place("results", { ...query, ...change })) : empty("Enter job IDs, such as 12, 14, or select jobs in ", h("a", { href: place("jobs", { tab: "all" }) }, "the list"), "."),
     ];
   },
 };
@@ -88,7 +88,7 @@ export async function readTasks(job, { state: status, tasks: cursor }, signal) {
   const version = JSON.stringify([job.tasks, job.submitted_at, job.completed_at]);
   const cached = cache.get(path);
   const isSame = cached?.version === version;
-  if (cached && (isOver(job.status) ? isSame : performance.now() - cached.at < (isSame ? MAX_AGE_MS : MIN_AGE_MS))) return cached.page;
+  if (cached && (isOver(job.status) ? isSame : performance.now() - cached.at < (isSame && !job.tasks.running ? MAX_AGE_MS : MIN_AGE_MS))) return cached.page;
   const page = await getPage(path, signal);
   if (cache.size > MAX_JOBS) cache.clear();
   if (taskCount(job) > MAX_UNCACHED_TASKS) cache.set(path, { version, at: performance.now(), page });
@@ -96,11 +96,19 @@ export async function readTasks(job, { state: status, tasks: cursor }, signal) {
 }
 
 /**
- * Returns null for a single task without parameters, results or a rejected results file.
- * @type {(job: Job, page: Page, chosen: Task | undefined, query: Query) => Element | null}
+ * Reads the curves of the tasks on the table's current page.
+ * @type {(tasks: Task[], query: Query, signal: AbortSignal) => Promise<Curves>}
  */
-export function tasksSection(job, { items, next }, chosen, query) {
-  if (!job.is_array && !items.some((task) => task.results_error || Object.keys({ ...task.parameters, ...task.results }).length > 0)) return null;
+export function readShownCurves(tasks, query, signal) {
+  return readCurves(pageOf(tasks, query).rows.filter((task) => !isPrivate(task)), query.curve, signal);
+}
+
+/**
+ * Returns null for a single task without parameters, results, curves or a rejected results file.
+ * @type {(job: Job, page: Page, curves: Curves, chosen: Task | undefined, query: Query) => Element | null}
+ */
+export function tasksSection(job, { items, next }, curves, chosen, query) {
+  if (!job.is_array && curves.name === undefined && !items.some((task) => task.results_error || Object.keys({ ...task.parameters, ...task.results }).length > 0)) return null;
   /** @type {Link} */
   const link = (change) => place(`jobs/${job.job_id}`, { ...query, ...change });
   /** @type {(state: string, text: string) => Element} */
@@ -113,16 +121,16 @@ export function tasksSection(job, { items, next }, chosen, query) {
     (next || query.tasks) && h("p.quiet", {},
       `This section covers ${query.tasks ? "another" : "the first"} ${count(items.length)} of ${count(taskCount(job))} tasks. For all of them, run `, h("code", {}, `drigs results ${job.job_id}`), ". ",
       next && h("a.more", { href: link({ tasks: next, row: null }) }, "More tasks")),
-    results(rows, [TASK], query, link));
+    results(rows, curves, [TASK], query, link));
 }
 
 /**
- * Draws the errors of results files, the plot and the table. The plot offers `xs` besides the parameters.
- * @type {(tasks: Row[], xs: Column[], query: Query, link: Link) => Element}
+ * Draws the errors of results files, the curves, the plot of last values and the table. That plot offers `xs` besides the parameters.
+ * @type {(tasks: Row[], curves: Curves, xs: Column[], query: Query, link: Link) => Element}
  */
-function results(tasks, xs, query, link) {
+function results(tasks, curves, xs, query, link) {
   const [parameters, values] = [columnsOf(tasks, "parameters"), columnsOf(tasks, "results")];
-  const rejected = tasks.filter((task) => task.results_error);
+  const rejected = tasks.filter((task) => task.results_error && !isPrivate(task));
   const named = [...parameters, ...values];
   for (const column of values) {
     if (parameters.some(({ name }) => name === column.name)) column.name = column.id;
@@ -130,13 +138,18 @@ function results(tasks, xs, query, link) {
   const shown = named.slice(0, MAX_COLUMNS);
   return h("div.results", { key: "results" },
     named.length > MAX_COLUMNS && h("p.quiet", {}, `This section covers the first ${MAX_COLUMNS} of ${count(named.length)} parameters and results. For all of them, use `, h("code", {}, "drigs results -o json")),
+    [...new Set(tasks.filter(isPrivate).map((task) => task.results_error))].map((notice) => h("p.quiet", {}, capital(notice))),
     rejected.length > 0 && h("div.explanation.failed", {},
       h("p.lead", {}, `${many(rejected.length, "results file")} not fully read`),
       [...new Set(rejected.map((task) => task.results_error))].map((error) =>
         h("p", {}, error, h("span.under", {}, `Task ${rejected.filter((task) => task.results_error === error).map((task) => task.label).join(", ")}`)))),
+    curvesFigure(pageOf(tasks, query).rows, curves, link, tasks.length > PAGE_ROWS),
     tasks.length > 1 && named.length > 0 && figure(tasks, [...parameters.slice(0, MAX_COLUMNS), ...xs], [...shown.slice(parameters.length), DURATION], query, link),
     sortedTable(tasks, [TASK, STATE, ...shown, DURATION, WORKER, STARTED], query, link));
 }
+
+/** `PRIVATE` in `src/client/api/results.rs` defines the text. */
+const isPrivate = (/** @type {Task} */ task) => task.results_error?.startsWith("the results are private");
 
 const jobIds = (/** @type {Query} */ query) => [...new Set(query.jobs?.match(/[^\s,]+/g))];
 
@@ -157,6 +170,21 @@ function columnsOf(tasks, field) {
 }
 
 /**
+ * Sorts the tasks, and returns the query's page of them.
+ * @type {<T extends Task>(tasks: T[], query: Query) => { key: Column, isReversed: boolean, start: number, end: number, rows: T[] }}
+ */
+function pageOf(tasks, query) {
+  const columns = [STATE, DURATION, WORKER, STARTED, ...columnsOf(tasks, "parameters"), ...columnsOf(tasks, "results")];
+  const key = columns.find(({ id }) => id === query.sort) ?? TASK;
+  const isReversed = query.order === "desc";
+  const sorted = tasks.map((task, at) => ({ task, text: key === TASK ? String(at) : key.value(task) })).sort((a, b) => compare(a.text, b.text, isReversed));
+  const asked = Math.floor(Number(query.row));
+  const start = asked > 0 && asked < tasks.length ? asked : 0;
+  const end = Math.min(start + PAGE_ROWS, tasks.length);
+  return { key, isReversed, start, end, rows: sorted.slice(start, end).map(({ task }) => task) };
+}
+
+/**
  * Draws one page of the sorted tasks.
  * @param {Row[]} tasks
  * @param {Column[]} columns
@@ -164,19 +192,13 @@ function columnsOf(tasks, field) {
  * @param {Link} link
  */
 function sortedTable(tasks, columns, query, link) {
-  const key = columns.find(({ id }) => id === query.sort) ?? TASK;
-  const isReversed = query.order === "desc";
-  const sorted = tasks.map((task, at) => ({ task, text: key === TASK ? String(at) : key.value(task) })).sort((a, b) => compare(a.text, b.text, isReversed));
-  const asked = Math.floor(Number(query.row));
-  const start = asked > 0 && asked < tasks.length ? asked : 0;
-  const end = Math.min(start + PAGE_ROWS, tasks.length);
-  const rows = sorted.slice(start, end).map(({ task }) => task);
+  const { key, isReversed, start, end, rows } = pageOf(tasks, query);
   const texts = columns.map((column) => rows.map(column.value));
   // Parameters stay as they were typed.
   const short = texts.map((values, at) => (columns[at].id.startsWith("results.") ? rounded(values) : values));
   /** @type {(column: Column) => Element} */
-  const header = (column) => h("th", { key: column.id, scope: "col", "aria-sort": column === key && (isReversed ? "descending" : "ascending") },
-    h("a", { href: link({ sort: column.id, order: column === key && !isReversed ? "desc" : null, row: null }) }, column.name));
+  const header = (column) => h("th", { key: column.id, scope: "col", "aria-sort": column.id === key.id && (isReversed ? "descending" : "ascending") },
+    h("a", { href: link({ sort: column.id, order: column.id === key.id && !isReversed ? "desc" : null, row: null }) }, column.name));
   return [
     h("div.scrolls", { key: "table" }, h("table", { "aria-label": "Results" },
       h("thead", {}, h("tr", {}, columns.map(header))),
@@ -193,20 +215,6 @@ function sortedTable(tasks, columns, query, link) {
 }
 
 /**
- * Rounds decimal fractions to four significant digits, or to as many as eight if that tells more of them apart.
- * @param {(string | undefined)[]} texts
- */
-function rounded(texts) {
-  const candidates = [4, 5, 6, 7, 8].map((digits) => texts.map((text) => {
-    if (!text?.includes(".") || !isFiniteNumber(text)) return text;
-    const size = Math.abs(+text);
-    const short = size < 1e-4 || size >= 1e12 ? (+text).toExponential(digits - 1) : size >= 10 ** (digits - 1) ? (+text).toFixed(0) : (+text).toPrecision(digits);
-    return short.length < text.length ? short : text;
-  }));
-  return candidates.reduce((best, next) => (new Set(next.map(Number)).size > new Set(best.map(Number)).size ? next : best));
-}
-
-/**
  * Draws a point for each finished task, and the menus that choose the axes from `xs` and `ys`.
  * @param {Row[]} tasks
  * @param {Column[]} xs
@@ -219,7 +227,9 @@ function figure(tasks, xs, ys, query, link) {
   const values = (column, rows = tasks) => rows.flatMap((task) => column.value(task) ?? []);
   const variety = (/** @type {Column} */ column) => new Set(values(column)).size;
   const x = xs.find(({ id }) => id === query.x) ?? xs.filter((it) => it !== TASK && variety(it) > 1).sort((a, b) => variety(b) - variety(a))[0] ?? TASK;
-  const y = ys.find(({ id }) => id === query.y) ?? ys.find((column) => values(column).some(isFiniteNumber)) ?? DURATION;
+  const numeric = ys.filter((column) => column !== DURATION && values(column).some(isFiniteNumber));
+  const varying = numeric.filter((column) => variety(column) > 1);
+  const y = ys.find(({ id }) => id === query.y) ?? bestFirst(varying.filter(({ name }) => !isCounter(name)))[0] ?? varying[0] ?? bestFirst(numeric)[0] ?? DURATION;
   // A parameter such as `none` is a category, but one result such as `NaN` must not turn the others into categories.
   const isNumeric = values(y).some((text) => isFiniteNumber(text) || text === "NaN");
   const plotted = tasks.filter((task) => isOver(task.status) && x.value(task) !== undefined && values(y, [task]).some((text) => !isNumeric || isFiniteNumber(text)));
@@ -251,42 +261,13 @@ function figure(tasks, xs, ys, query, link) {
 }
 
 /**
- * Returns a scale for finite numbers. It is logarithmic if they are positive and span two decades or more.
- * @param {string[]} texts
- * @returns {Scale}
- */
-function numericScale(texts) {
-  const numbers = texts.map(Number);
-  const [min, max] = [Math.min(...numbers), Math.max(...numbers)];
-  // The margin allows for rounding: 1e-3 / 1e-5 is less than 100.
-  const isLogarithmic = min > 0 && max / min > 99.999;
-  const transform = isLogarithmic ? Math.log10 : Number;
-  const [low, high] = [transform(min), transform(max)];
-  // Halves keep the difference of two large numbers finite.
-  const half = high / 2 - low / 2;
-  if (half <= Math.abs(high) * 1e-14) return { position: () => 0.5, ticks: [[0.5, String(rounded([String(min)])[0])]] };
-  /** @type {(value: number) => number} */
-  const fraction = (value) => (value / 2 - low / 2) / half;
-  const minStep = Math.max(half / (MAX_TICKS - 1) * 2, isLogarithmic || numbers.every(Number.isInteger) ? 1 : 0);
-  const step = [1, 2, 5, 10].map((factor) => factor * 10 ** Math.floor(Math.log10(minStep))).find((it) => it >= minStep) ?? minStep;
-  const ticks = Array.from({ length: MAX_TICKS }, (_, index) => (Math.ceil(low / step - 1e-9) + index) * step).filter((value) => fraction(value) < 1.001);
-  /** @type {(value: number) => string} */
-  const label = (value) => {
-    const short = value.toExponential(14).replace(/\.?0*e/, "e");
-    const plain = String(Number(short));
-    return plain.length > 6 && short.length < plain.length ? short : plain;
-  };
-  return { position: (text) => fraction(transform(Number(text))), ticks: ticks.map((value) => [fraction(value), label(isLogarithmic ? 10 ** value : value)]), isLogarithmic };
-}
-
-/**
  * @param {string[]} texts
  * @returns {Scale}
  */
 function categoryScale(texts) {
   const names = [...new Set(texts)].sort((a, b) => compare(a, b, false));
-  /** @type {(text: string) => number} */
-  const position = (text) => (names.indexOf(text) + 0.5) / names.length;
+  /** @type {Scale["position"]} */
+  const position = (text) => (names.indexOf(String(text)) + 0.5) / names.length;
   const stride = Math.ceil(names.length / (2 * MAX_TICKS));
   return { position, ticks: names.filter((_, index) => index % stride === 0).map((name) => [position(name), name]) };
 }
@@ -322,11 +303,3 @@ function compareText(a, b) {
 
 /** @type {(a: number | bigint, b: number | bigint) => number} */
 const order = (a, b) => Number(a > b) - Number(a < b);
-
-/**
- * Accepts the finite numbers that Rust's `f64` does. `Number` alone would accept `0x10` and blank text.
- * @param {string} text
- */
-function isFiniteNumber(text) {
-  return /^[+-]?(\d+(\.\d*)?|\.\d+)(e[+-]?\d+)?$/i.test(text) && Number.isFinite(Number(text));
-}

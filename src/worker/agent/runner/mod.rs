@@ -37,6 +37,7 @@ use super::gpu::unused::UnusedGpus;
 use super::gpu::{Gpus, ReportedGpus};
 use super::health::Health;
 use super::launch::LaunchBuilder;
+use super::live_results::LiveResults;
 use super::metrics::Recorder;
 use super::pressure::{self, Pressure};
 use super::staging::{self, Failure, Staged, Transfers};
@@ -67,6 +68,7 @@ pub struct Runner {
     pub gpus: Gpus,
     pub peers: Peers,
     pub pressure: Pressure,
+    pub results: LiveResults,
     pub termination: Termination,
     pub transfers: Transfers,
     /// When a report is due for the attempts that have started since the last one.
@@ -123,6 +125,7 @@ impl Runner {
             removals: Removals::start(UserData { dir: dir.clone(), chunks, has_private_accounts }),
             shortages: Shortages::default(),
             peers: Peers::default(),
+            results: LiveResults::default(),
             metrics: Recorder::start(dir, found),
             idle_guard: IdleGuard::default(),
             unused_gpus: UnusedGpus::default(),
@@ -180,6 +183,7 @@ impl Runner {
         let outdated = self.attempts.begin_session(is_new_cluster);
         outdated.into_iter().for_each(|attempt| self.transfers.cancel(attempt));
         self.metrics.begin_session();
+        self.results.begin_session();
         self.delete_jobs(IndexSet::new());
     }
 
@@ -232,6 +236,7 @@ impl Runner {
         self.start_report_at = None;
         let snapshot = self.offered_gpus();
         let attempts: Vec<_> = self.attempts.reports().collect();
+        let results = self.results.take_updates(&|id| attempts.iter().any(|it| it.attempt == id));
         let waits = self.transfers.room.current();
         waits.iter().for_each(|(attempt, reason)| self.attempts.add_warning(*attempt, reason));
         let problems = self
@@ -270,6 +275,7 @@ impl Runner {
             unpausable: self.attempts.unpausable(),
             warnings: self.attempts.warnings(),
             metrics: self.metrics.take_updates(),
+            results,
         }
     }
 
@@ -278,7 +284,10 @@ impl Runner {
         let doing = match self.attempts.stage(attempt) {
             Stage::Downloading => "downloading its data",
             Stage::Uploading { .. } => "uploading its results",
-            stage => return (stage.step()? == Step::Setup).then(|| String::from("in its setup")),
+            stage => {
+                return (stage.step()? == Step::Setup)
+                    .then(|| String::from("setting up the job's environment or datasets"));
+            }
         };
         Some(format!("{doing} ({} so far)", self.transfers.transferred(attempt)))
     }
@@ -421,6 +430,7 @@ impl Runner {
             }
             Event::Ended { attempt, exit } => {
                 self.metrics.on_exit(attempt, &exit);
+                exit.results.iter().for_each(|it| self.results.record(attempt, (**it).clone()));
                 exit.warning.iter().for_each(|text| self.attempts.add_warning(attempt, text));
                 // A short attempt reports no start, so its end is the proof that this worker can start jobs.
                 if matches!(exit.ended, Ended::Exit(_))
@@ -446,6 +456,7 @@ impl Runner {
                 self.attempts.set_unpausable(attempt);
             }
             Event::Warning { attempt, text } => self.attempts.add_warning(attempt, &text),
+            Event::Results { attempt, results } => return self.results.record(attempt, results),
             Event::ShimLost { attempt } => {
                 warn!(%attempt, "the attempt's supervising process (shim) was killed; killing the job's remaining processes")
             }

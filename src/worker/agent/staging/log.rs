@@ -1,5 +1,5 @@
 //! Uploads an attempt's output to the cluster's file store in periodic batches. Each batch is appended to the stored log, and costs
-//! one Raft entry.
+//! one Raft entry. The last batch also has the attempt's curves.
 
 use std::{
     collections::BTreeMap,
@@ -17,6 +17,7 @@ use tracing::{debug, warn};
 
 use super::{client::Client, user::io_error};
 use crate::data::attempt_dir::AttemptDir;
+use crate::data::curves;
 use crate::data::output::{self, times};
 use crate::system::clock::{BootTime, wall_clock};
 use crate::system::token_bucket::TokenBucket;
@@ -61,6 +62,8 @@ pub struct Uploader {
     /// For each rank, the offset up to which its output has been uploaded.
     offsets: Offsets,
     is_committed: bool,
+    /// The stored log when it last ended with the attempt's curves.
+    with_curves: Option<Summary>,
 }
 
 type Offsets = BTreeMap<Option<u32>, u64>;
@@ -88,7 +91,15 @@ impl Budget {
 
 impl Uploader {
     pub fn new(client: Client, dir: AttemptDir, budget: Arc<Budget>) -> Uploader {
-        Uploader { client, dir, budget, stored: None, offsets: Offsets::new(), is_committed: true }
+        Uploader {
+            client,
+            dir,
+            budget,
+            stored: None,
+            offsets: Offsets::new(),
+            is_committed: true,
+            with_curves: None,
+        }
     }
 
     /// Periodically uploads the job's new output, until the future is dropped.
@@ -148,6 +159,18 @@ impl Uploader {
                 blob::append(&store, self.stored.map(|it| it.root), log::FILE, data.into());
             self.stored = Some(within(&self.client, CALL_TIMEOUT, append).await?);
             (self.offsets, self.is_committed) = (offsets, false);
+        }
+        if is_last
+            && (self.stored.is_none() || self.stored != self.with_curves)
+            && let Some(bytes) = self.read(curves::read).await?
+        {
+            let mut data = if self.stored.is_none() { header.encode() } else { Vec::new() };
+            Record { rank: Some(log::CURVES_RANK), offset: 0, times: Vec::new(), bytes }
+                .encode(&mut data);
+            let append =
+                blob::append(&store, self.stored.map(|it| it.root), log::FILE, data.into());
+            self.stored = Some(within(&self.client, CALL_TIMEOUT, append).await?);
+            self.with_curves = self.stored;
         }
         if let Some(stored) = self.stored.filter(|_| is_last || !self.is_committed) {
             let commit = self.client.commit(BlobKind::Log, stored.root, is_last);

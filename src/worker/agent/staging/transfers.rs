@@ -26,6 +26,7 @@ use super::{
 };
 use crate::agent::config::Config;
 use crate::data::attempt_dir::{DataDir, KEEP, create_private, remove_tree};
+use crate::data::curves;
 use crate::system::{account::Account, clock::wall_clock};
 use drigs_client::spawn_blocking;
 use drigs_core::model::{Assignment, AttemptId, Bytes, EndReason, Ending, JobId};
@@ -260,7 +261,9 @@ impl Transfers {
             return Some(self.abandon(attempt, outcome));
         };
         let is_short = outcome.ran_for.is_none_or(|it| it.to_duration() < log::MIN_INTERVAL);
-        let stores_log = !(is_short && tail_suffices(&outcome, assignment))
+        let has_curves =
+            outcome.results.is_some() && curves::path(&self.dir.attempt(attempt)).exists();
+        let stores_log = (has_curves || !is_short || !tail_suffices(&outcome, assignment))
             && self.budget.admits_last_batch(is_short);
         if !transfer.has_results && !stores_log {
             self.active.remove(&attempt);

@@ -24,7 +24,7 @@ use crate::data::control::{self, ToAgent};
 use crate::data::secrets::SecretEnv;
 use crate::system::{clock::wall_clock, process::Process};
 use drigs_client::spawn_blocking;
-use drigs_core::model::{AttemptId, Collect as _};
+use drigs_core::model::{AttemptId, Collect as _, Results};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of requests to start an attempt that the launcher has not answered yet. With more, the socket buffers could fill
@@ -69,6 +69,11 @@ pub enum Event {
         attempt: AttemptId,
         text: String,
     },
+    /// The latest values in the job's results file.
+    Results {
+        attempt: AttemptId,
+        results: Results,
+    },
 }
 
 #[derive(Debug)]
@@ -91,8 +96,8 @@ pub struct Watcher {
     pending: VecDeque<AttemptId>,
     /// All unfinished attempts.
     attempts: BTreeMap<AttemptId, Watched>,
-    /// Sends attempt state changes to the agent. The queue needs no bound: an attempt produces at most four events, and the
-    /// controllers limit the number of attempts.
+    /// Sends attempt state changes to the agent. The queue needs no bound: an attempt produces at most four events besides
+    /// its results every two seconds, and the controllers limit the number of attempts.
     events: mpsc::UnboundedSender<Event>,
     cleanups: JoinSet<(AttemptId, io::Result<Exit>)>,
 }
@@ -316,6 +321,9 @@ impl Watcher {
                     self.emit(Event::Unpausable { attempt });
                 }
                 (Some(ToAgent::Warning(text)), _) => self.emit(Event::Warning { attempt, text }),
+                (Some(ToAgent::Results(results)), _) => {
+                    self.emit(Event::Results { attempt, results })
+                }
                 (Some(ToAgent::Unpausable) | None, _) => {}
             }
         }

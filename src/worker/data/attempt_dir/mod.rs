@@ -33,6 +33,7 @@
 //!     env/, setup-done      by the job's process: its environment; by the shim: an empty marker for the end of the setup
 //!     tmp                   by the shim: a link to the attempt's TMPDIR, until that is deleted
 //!     results.json          by the job, possibly in results/
+//!     curves                by the shim: the curves that the lines of that file form
 //!     image-KEY             by the job's process: the version of an image that the attempt uses
 //!     output.head           by the shim: the beginning of an output that exceeded its limit
 //!     exit.json             by the shim: the exit status and any remaining processes
