@@ -35,7 +35,7 @@ use self::{
     job::{explain, inspect, job_actions, jobs, logs, rerun, results, run, submit, update, wait},
     monitor::{dashboard, events, gpus, status, top, usage, utilization, workers},
     scheduling::{queues, rules, share, simulate},
-    setup::{aliases, doctor, help, login, whoami},
+    setup::{aliases, doctor, help, login, skill, whoami},
 };
 use self::{
     context::{
@@ -45,6 +45,7 @@ use self::{
     },
     screen::{
         Format, Screen,
+        document::Document,
         table::{Cell, Table},
         watch::Watch,
     },
@@ -117,6 +118,12 @@ enum Command {
     Requeue(job_actions::RequeueArgs),
     /// Change the time limit, queue, resources or other settings of jobs
     Update(Box<update::UpdateArgs>),
+    /// Let other users read one of your jobs, and use it as an input
+    #[command(after_help = job::sharing::GRANT_HELP)]
+    Grant(job::sharing::ReadersArgs),
+    /// Take back other users' access to one of your jobs
+    #[command(after_help = job::sharing::REVOKE_HELP)]
+    Revoke(job::sharing::ReadersArgs),
     /// List workers
     #[command(alias = "nodes")]
     Workers(Watch),
@@ -202,7 +209,7 @@ enum Command {
     Cp(cp::CpArgs),
     /// List a job's artifacts
     Artifacts(artifacts::ArtifactsArgs),
-    /// Create, list or delete datasets
+    /// Create, list, download or delete datasets
     Dataset(dataset::DatasetArgs),
     /// Manage your secrets
     Secret(secret::SecretArgs),
@@ -217,6 +224,8 @@ enum Command {
     Login(login::LoginArgs),
     /// Install Slurm's commands, such as sbatch and srun, for this cluster
     Slurm(slurm::SlurmArgs),
+    /// Print or install instructions for coding agents
+    Skill(skill::SkillArgs),
     /// Print a shell completion script
     Completions { shell: clap_complete::Shell },
     /// Show help for a command
@@ -243,37 +252,51 @@ pub fn main(
     let tree = || help::all_commands(client(false), roles.clone());
     let mut root = Arguments::command();
     root.build();
-    let (args, warning) = match aliases::expand(args.into_iter().collect(), &root) {
+    let (args, document) = (Vec::from_iter(args), Document::default());
+    let finish = |result, format| {
+        let is_json = connect::is_json(format);
+        ExitCode::from(document.finish(result, is_json, &mut io::stdout(), &mut io::stderr()))
+    };
+    let (args, warning) = match aliases::expand(args.clone(), &root) {
         Ok(args) => submit::separate_script_args(args, root),
-        Err(failure) => return report(&failure),
+        Err(failure) => return finish(Err(failure), connect::output_flag(&args)),
     };
     if let Some(warning) = warning {
         let _ = writeln!(io::stderr(), "drigs: warning: {}", sanitize(&warning));
     }
-    let arguments: Arguments = match parse_with("drigs", args, &client) {
+    let mut arguments: Arguments = match parse_with("drigs", args, &client, connect::is_json) {
         Ok(arguments) => arguments,
         Err(code) => return code,
     };
-    let result = match &arguments.command {
-        Command::Help { command } => help::print(tree(), command),
-        Command::Completions { shell } => help::print_completions(tree(), *shell),
+    // OpenSSH runs these commands, and reads their output.
+    if matches!(arguments.command, Command::SshProxy { .. } | Command::ScpNamesHome { .. }) {
+        arguments.global.output = Some(Format::Table);
+    }
+    let (flag, mut format) = (arguments.global.output, arguments.global.output);
+    let mut run = |arguments| run(arguments, offline, doctor, &document, &mut format);
+    let printed = |()| document.begin_data();
+    let confirmations = || -> Box<dyn io::Write> {
+        if connect::is_json(flag) { Box::new(io::stderr()) } else { Box::new(io::stdout()) }
+    };
+    let result = match &mut arguments.command {
+        Command::Help { command } => help::print(tree(), command).map(printed),
+        Command::Completions { shell } => help::print_completions(tree(), *shell).map(printed),
         Command::Man { dir } => help::write_man_pages(tree(), dir),
         Command::Login(args) => login::run(args, &arguments.global),
-        Command::Slurm(args) => slurm::run(args),
-        Command::Ssh(args) => ssh::run(args, &arguments.global),
-        Command::SshConfig { install } => ssh::configure(*install, &arguments.global),
+        Command::Skill(args) => skill::run(args, connect::is_json(flag), &document),
+        Command::Slurm(args) => slurm::run(args, &mut confirmations()),
+        Command::Ssh(args) => ssh::start(args, &arguments.global).and_then(|()| run(arguments)),
+        Command::SshConfig { install: true } => {
+            ssh::configure(true, &arguments.global, &mut confirmations())
+        }
+        Command::SshConfig { install: false } => {
+            ssh::configure(false, &arguments.global, &mut io::stdout()).map(printed)
+        }
         Command::ScpNamesHome { host } => attach::scp::run(host),
-        Command::SshProxy { .. } => run(arguments, offline, doctor).inspect_err(ssh_proxy::report),
-        _ => run(arguments, offline, doctor),
+        Command::SshProxy { .. } => run(arguments).inspect_err(ssh_proxy::report),
+        _ => run(arguments),
     };
-    result.map_or_else(|failure| report(&failure), |()| ExitCode::SUCCESS)
-}
-
-fn report(failure: &Failure) -> ExitCode {
-    if !failure.message.is_empty() {
-        let _ = writeln!(io::stderr(), "drigs: {}", sanitize(&failure.message));
-    }
-    ExitCode::from(failure.code)
+    finish(result, format)
 }
 
 /// Runs `drigs lab`, which manages a local test cluster.
@@ -298,14 +321,17 @@ pub fn parse<P: Parser>(
     program: &str,
     args: impl IntoIterator<Item = OsString>,
 ) -> Result<P, ExitCode> {
-    parse_with(program, args.into_iter().collect(), &|_| P::command())
+    parse_with(program, args.into_iter().collect(), &|_| P::command(), |it| {
+        it == Some(Format::Json)
+    })
 }
 
-/// Like [`parse`]. The argument of `command` says whether the result is for the short help.
+/// Like [`parse`]. The argument of `command` says whether the result is for the short help. `is_json` gets the value of `--output`.
 fn parse_with<P: Parser>(
     program: &str,
     mut args: Vec<OsString>,
     command: &dyn Fn(bool) -> clap::Command,
+    is_json: fn(Option<Format>) -> bool,
 ) -> Result<P, ExitCode> {
     use clap::error::ErrorKind::{
         DisplayHelp, DisplayHelpOnMissingArgumentOrSubcommand as NoArguments, MissingSubcommand,
@@ -325,12 +351,27 @@ fn parse_with<P: Parser>(
             (true, true) => write!(io::stderr(), "{error}"),
             (true, false) => writeln!(io::stderr(), "{program}: {}", spec::one_line_error(&error)),
         };
+        if is_failure && is_json(connect::output_flag(&args)) {
+            let failure = Failure::usage(match lacks_command {
+                true => String::from("a command is missing; add --help to list the commands"),
+                false => spec::one_line_error(&error),
+            });
+            Document::default().finish(Err(failure), true, &mut io::stdout(), &mut io::sink());
+        }
         ExitCode::from(if is_failure { code::USAGE } else { 0 })
     })
 }
 
-fn run(arguments: Arguments, offline: &dyn Offline, doctor: &dyn Doctor) -> Result<(), Failure> {
+/// Runs a command that needs a [`Session`]. Sets `format` once the config file is read.
+fn run(
+    arguments: Arguments,
+    offline: &dyn Offline,
+    doctor: &dyn Doctor,
+    document: &Document,
+    format: &mut Option<Format>,
+) -> Result<(), Failure> {
     let connection = arguments.global.connect()?;
+    *format = Some(connection.format);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -347,6 +388,7 @@ fn run(arguments: Arguments, offline: &dyn Offline, doctor: &dyn Doctor) -> Resu
         time_zone: jiff::tz::TimeZone::system(),
         clock: &drigs_client::wall_clock,
         clear: false,
+        document: document.clone(),
     };
     let consistency = connection.consistency;
     // No retry notices for scripts, which need only the final error, or for the full-screen `top`.
@@ -389,6 +431,8 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
         Command::Submit(args) => submit::batch::run(*args, session).await,
         Command::Run(args) => run::run(*args, session).await,
         Command::Rerun(args) => rerun::run(*args, session).await,
+        Command::Grant(args) => job::sharing::run(args, true, session).await,
+        Command::Revoke(args) => job::sharing::run(args, false, session).await,
         Command::Results(args) => results::run(args, session).await,
         Command::Dataset(args) => dataset::run(args, session).await,
         Command::Shell(args) => shell::run(*args, session).await,
@@ -427,6 +471,7 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
         Command::Events(args) => events::run(args, session).await,
         Command::Cluster(args) => cluster::run(args, session).await,
         Command::Exec(args) => exec::run(args, session).await,
+        Command::Ssh(args) => ssh::run(args, session).await,
         Command::SshProxy { host } => ssh_proxy::run(&host, session).await,
         Command::PortForward(args) => port_forward::run(args, session).await,
         Command::Services(args) => services::run(args, session).await,
@@ -438,7 +483,7 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
         Command::Notify(args) => notify::run(args, session).await,
         Command::Login(_)
         | Command::Slurm(_)
-        | Command::Ssh(_)
+        | Command::Skill(_)
         | Command::SshConfig { .. }
         | Command::ScpNamesHome { .. }
         | Command::Completions { .. }

@@ -155,5 +155,7 @@ fn status_without_a_cluster_shows_local_gpus_and_how_to_start() {
     assert!(shown.contains("drigs server") && shown.contains("drigs lab"), "{shown}");
 
     let output = machine.run("\"$0\" status --deadline 1s -o json");
-    assert_eq!((output.status.code(), output.stdout.len()), (Some(4), 0));
+    let printed: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(output.status.code(), Some(4));
+    assert_eq!(printed["error"]["reason"], "UNAVAILABLE");
 }

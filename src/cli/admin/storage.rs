@@ -3,6 +3,7 @@
 use clap::{Args, Subcommand};
 use serde_json::json;
 
+use crate::job::lookup::{Among, JobArg};
 use crate::{Failure, Session, Table, screen::table::Cell};
 use drigs_client::api::{
     ErrorKind,
@@ -28,9 +29,9 @@ enum Action {
     Settings(SettingsArgs),
     /// Delete the stored data of finished jobs, and their directories on workers
     Delete {
-        /// Job IDs
+        /// Job IDs or names
         #[arg(required = true, value_name = "JOB")]
-        jobs: Vec<JobId>,
+        jobs: Vec<JobArg<JobId>>,
         /// Delete only one kind of stored data: files, artifacts, checkpoint or log
         #[arg(long, value_parser = kind)]
         kind: Option<BlobKind>,
@@ -78,6 +79,7 @@ pub async fn run(args: StorageArgs, session: &mut Session<'_>) -> Result<(), Fai
         }
         Action::Settings(args) => settings(args, session).await,
         Action::Delete { jobs, kind } => {
+            let jobs = JobArg::resolve_all_unique(&jobs, Among::All, session).await?;
             for job in &jobs {
                 session.api.delete_blobs(*job, kind).await?;
                 let what = kind.map_or("data", |kind| kind.as_str());

@@ -53,7 +53,10 @@ pub fn local_terminal() -> Terminal {
 
 /// Converts the remote command's exit status to a result that makes `drigs` exit with the same code.
 pub fn exit_like(status: ExitStatus) -> Result<(), Failure> {
-    if status.code == 0 { Ok(()) } else { Err(Failure::new(status.code, status.message)) }
+    match status.code {
+        0 => Ok(()),
+        code => Err(Failure::new(code, status.message).with_reason("COMMAND_FAILED")),
+    }
 }
 
 /// Reads stdin on a detached thread, because a blocking read cannot be cancelled.

@@ -3,16 +3,17 @@
 use clap::Args;
 
 use crate::attach::console::{Console, exit_like, local_terminal};
+use crate::job::lookup::{Among, JobArg};
 use crate::{Failure, Session, attach::running::wait_until_running};
+use drigs_client::api::exec::ExecRequest;
 use drigs_client::api::stream::{StreamRequest, StreamTarget};
-use drigs_client::api::{TargetRef, exec::ExecRequest};
 
 #[derive(Args, Clone, Debug)]
 #[command(override_usage = "drigs exec [OPTIONS] ID -- COMMAND [ARG]…", after_help = EXAMPLES)]
 pub struct ExecArgs {
-    /// Job or task ID, such as 12 or 12.3
+    /// Job ID, task ID or name, such as 12, 12.3 or train
     #[arg(value_name = "ID")]
-    target: TargetRef,
+    target: JobArg,
     /// Command to run, with the job's user, environment and working directory
     #[arg(value_name = "COMMAND", required = true, trailing_var_arg = true)]
     words: Vec<String>,
@@ -37,11 +38,13 @@ Examples:
 Exits with the command's exit code. The command is killed when you disconnect or the job ends.";
 
 pub async fn run(args: ExecArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let attempt = wait_until_running(session, args.target).await?;
+    let target = args.target.resolve_unique(Among::Unfinished, session).await?;
+    let attempt = wait_until_running(session, target).await?;
     let open = StreamRequest { attempt, node: args.node, target: StreamTarget::Exec };
     let stream = session.api.open_stream(open).await?;
     let terminal = args.tty.then(local_terminal);
     let request =
         ExecRequest { command: args.words, stdin: args.stdin, terminal, ..ExecRequest::default() };
+    session.screen.document.begin_data();
     exit_like(Console::open(&request)?.relay(stream, request).await?)
 }

@@ -26,6 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::{
     Failure, Session,
     attach::{console, running},
+    job::lookup::{Among, JobArg},
 };
 use drigs_client::api::{
     Api, ApiError, Consistency, ErrorKind, TargetRef,
@@ -36,9 +37,9 @@ use drigs_core::model::{AttemptId, TaskState};
 
 #[derive(Args, Clone, Debug)]
 pub struct PortForwardArgs {
-    /// Job ID, or a task such as 12.3
+    /// Job ID, task ID or name, such as 12, 12.3 or train
     #[arg(value_name = "JOB")]
-    target: TargetRef,
+    target: JobArg,
     /// Ports to forward, each as REMOTE or LOCAL:REMOTE. LOCAL defaults to REMOTE; 0 or nothing before the colon picks a free port
     #[arg(value_name = "PORT", required = true)]
     ports: Vec<PortPair>,
@@ -93,6 +94,7 @@ pub async fn run(args: PortForwardArgs, session: &mut Session<'_>) -> Result<(),
             ));
         };
         let stream = Forwarder::new(&args, session).await?.open_when_listening(remote).await?;
+        session.screen.document.begin_data();
         return Ok(forward_stdio(stream).await?);
     }
     // Bind first, so that a port in use is reported before the wait for a queued job.
@@ -110,6 +112,7 @@ pub async fn run(args: PortForwardArgs, session: &mut Session<'_>) -> Result<(),
     }
     let line =
         |it: &Forwarding| format!("Forwarding from {} -> {}\n", it.local_address, it.remote_port);
+    session.screen.document.begin_stream();
     session.screen.show(&forwardings, |_| forwardings.iter().map(line).collect())?;
 
     let mut incoming = stream::select_all(listeners);
@@ -133,9 +136,9 @@ pub async fn run(args: PortForwardArgs, session: &mut Session<'_>) -> Result<(),
     drop(incoming);
     let _ = timeout(DRAIN_TIMEOUT, connections.count()).await;
     if state != TaskState::Completed {
-        return Err(running::finished(args.target, state));
+        return Err(running::finished(forwarder.target, state));
     }
-    session.screen.note(format!("job {} has completed", args.target));
+    session.screen.note(format!("job {} has completed", forwarder.target));
     Ok(())
 }
 
@@ -159,7 +162,8 @@ async fn bind(
 
 impl<'a> Forwarder<'a> {
     async fn new(args: &PortForwardArgs, session: &mut Session<'a>) -> Result<Self, Failure> {
-        let (api, target, node) = (session.api, args.target, args.node);
+        let target = args.target.resolve_unique(Among::Unfinished, session).await?;
+        let (api, node) = (session.api, args.node);
         let attempt = Cell::new(running::wait_until_running(session, target).await?);
         if node > 0 {
             let nodes = api.job(target.job(), Consistency::Stale).await?.job.nodes;

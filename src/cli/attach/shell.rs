@@ -82,7 +82,7 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_>) -> Result<(), Failu
         ));
     }
     session.screen.warn(args.spec.warnings());
-    let flags = submit::read_flags(&args.spec, session.api).await?;
+    let flags = submit::read_named_flags(&args.spec, session).await?;
     // The placeholder command gives the job its default name.
     let mut job = submit::read_command(vec!["shell".to_owned()], flags, &session.screen)?;
     let has_many_ranks = parts(&job.spec).1 > 1;
@@ -118,6 +118,7 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_>) -> Result<(), Failu
     let id =
         submitted.job_id.ok_or_else(|| Failure::failed("the controller returned no job ID"))?;
 
+    session.screen.document.begin_data();
     let mut signals = Signals::catch(&[SIGINT, SIGTERM, SIGHUP])?;
     let result = tokio::select! {
         result = interact(id, listener, idle_timeout, session) => result,

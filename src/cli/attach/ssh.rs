@@ -1,7 +1,9 @@
 //! `drigs ssh` and `drigs ssh-config`: the settings with which OpenSSH reaches jobs.
 
 use std::{
-    env, fmt, fs,
+    env,
+    ffi::OsString,
+    fmt, fs,
     io::{self, Write as _},
     os::unix::{fs::DirBuilderExt as _, process::CommandExt as _},
     path::PathBuf,
@@ -11,22 +13,26 @@ use std::{
 
 use clap::Args;
 
-use crate::{Failure, context::connect::GlobalArgs};
+use crate::job::lookup::{Among, JobArg};
+use crate::{Failure, Session, context::connect::GlobalArgs};
 use drigs_client::api::{TargetRef, exec::SFTP_AT_HOME};
 use drigs_client::telemetry::print_stderr;
 
 #[derive(Args, Clone, Debug)]
 #[command(override_usage = "drigs ssh [OPTIONS] ID [-- SSH OPTION…] [COMMAND]…", after_help = EXAMPLES)]
 pub struct SshArgs {
-    /// Job or task ID, such as 12 or 12.3
+    /// Job ID, task ID or name, such as 12, 12.3 or train
     #[arg(value_name = "ID")]
-    target: TargetRef,
+    target: JobArg,
     /// Options for ssh, and a command line for the job's shell [default: an interactive shell]
     #[arg(value_name = "COMMAND", trailing_var_arg = true, allow_hyphen_values = true)]
     words: Vec<String>,
     /// Node of a multi-node job
     #[arg(long, value_name = "N", default_value_t = 0)]
     node: u32,
+    /// The connection settings for the `drigs` that `ssh` runs.
+    #[arg(skip)]
+    variables: Vec<(&'static str, OsString)>,
 }
 
 /// A job's SSH host name: `JOB[.TASK][.nodeN].drigs`.
@@ -54,23 +60,36 @@ Examples:
 
 const DOMAIN: &str = ".drigs";
 
-/// Replaces this process with `ssh`.
-pub fn run(args: &SshArgs, global: &GlobalArgs) -> Result<(), Failure> {
+/// Replaces this process with `ssh` if the job is given by its ID. For a name, prepares `args` for [`run`].
+pub fn start(args: &mut SshArgs, global: &GlobalArgs) -> Result<(), Failure> {
+    args.variables = global.variables()?;
+    if let JobArg::Id(target) = args.target { exec(args, target) } else { Ok(()) }
+}
+
+/// Looks up the job's name, and replaces this process with `ssh`. A host name cannot hold it, because `ssh` converts that to lower case.
+pub async fn run(args: SshArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    exec(&args, args.target.resolve_unique(Among::Unfinished, session).await?)
+}
+
+fn exec(args: &SshArgs, target: TargetRef) -> Result<(), Failure> {
     let mut ssh = Command::new("ssh");
     // The token is among the variables, and `drigs` refuses to get it in both ways.
-    ssh.env_remove("DRIGS_TOKEN_FILE").envs(global.variables()?);
+    ssh.env_remove("DRIGS_TOKEN_FILE").envs(args.variables.clone());
     ssh.args(options()?.map(|(name, value)| format!("-o{name}={value}")));
     // A shared connection with this host name could lead to another cluster.
     ssh.arg("-oControlPath=none");
-    let host = Host { target: args.target, node: args.node };
+    let host = Host { target, node: args.node };
     let error = ssh.arg(host.to_string()).args(&args.words).exec();
     Err(Failure::failed(format!(
-        "cannot run `ssh`: {error}; install OpenSSH's client, or use `drigs exec {} -it -- bash`",
-        args.target
+        "cannot run `ssh`: {error}; install OpenSSH's client, or use `drigs exec {target} -it -- bash`"
     )))
 }
 
-pub fn configure(installs: bool, global: &GlobalArgs) -> Result<(), Failure> {
+pub fn configure(
+    installs: bool,
+    global: &GlobalArgs,
+    out: &mut dyn io::Write,
+) -> Result<(), Failure> {
     let lines = options()?.map(|(name, value)| format!("  {name} {value}\n"));
     let program = quoted_program()?;
     // In older versions of OpenSSH, `Match` has no way to escape a quote.
@@ -86,8 +105,8 @@ pub fn configure(installs: bool, global: &GlobalArgs) -> Result<(), Failure> {
     // in `SendEnv`.
     let entry = format!("\n{for_scp}Host *{DOMAIN}\n{}  SendEnv {SFTP_AT_HOME}\n", lines.concat());
     match installs {
-        true => install(&entry).map_err(|error| Failure::failed(format!("cannot change ~/.ssh/config: {error}; put the output of `drigs ssh-config` above its first `Host`")))?,
-        false => io::stdout().write_all(entry.as_bytes())?,
+        true => install(&entry, out).map_err(|error| Failure::failed(format!("cannot change ~/.ssh/config: {error}; put the output of `drigs ssh-config` above its first `Host`")))?,
+        false => out.write_all(entry.as_bytes())?,
     }
     let names: Vec<&str> = global.variables()?.into_iter().map(|(name, _)| name).collect();
     if !names.is_empty() {
@@ -100,7 +119,7 @@ pub fn configure(installs: bool, global: &GlobalArgs) -> Result<(), Failure> {
 }
 
 /// OpenSSH takes the first value of each option, so the entry must come before any `Host *`.
-fn install(entry: &str) -> io::Result<()> {
+fn install(entry: &str, out: &mut dyn io::Write) -> io::Result<()> {
     let dir = env::home_dir().ok_or(io::ErrorKind::NotFound)?.join(".ssh");
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
     let replace = |name: &str, text: &[u8]| -> io::Result<()> {
@@ -120,11 +139,7 @@ fn install(entry: &str) -> io::Result<()> {
     if !old.starts_with(&include) {
         replace("config", &[include, old].concat())?;
     }
-    writeln!(
-        io::stdout(),
-        "{} includes the entry; try `ssh JOB{DOMAIN}`",
-        dir.join("config").display()
-    )
+    writeln!(out, "{} includes the entry; try `ssh JOB{DOMAIN}`", dir.join("config").display())
 }
 
 fn quoted_program() -> Result<String, Failure> {

@@ -1,6 +1,7 @@
 //! Connection and output settings. Precedence: flags, environment variables, config file, defaults.
 
 use std::{
+    ffi::OsString,
     fs,
     path::{Path, PathBuf},
     time::Duration,
@@ -217,6 +218,26 @@ impl GlobalArgs {
             consistency: if self.stale { Consistency::Stale } else { Consistency::Linearizable },
         })
     }
+}
+
+/// Finds the value of `--output` in a command line that the parser has rejected.
+pub fn output_flag(args: &[OsString]) -> Option<Format> {
+    let args =
+        Vec::from_iter(args.iter().filter_map(|it| it.to_str()).take_while(|it| *it != "--"));
+    args.iter().enumerate().rev().find_map(|(index, arg)| {
+        let short = || arg.strip_prefix('-')?.split_once('o').filter(|it| !it.0.starts_with('-'));
+        let value = match arg.strip_prefix("--output").or_else(|| Some(short()?.1))? {
+            "" => *args.get(index + 1)?,
+            attached => attached.strip_prefix('=').unwrap_or(attached),
+        };
+        clap::ValueEnum::from_str(value, false).ok()
+    })
+}
+
+/// Returns whether the output is JSON, given the value of `--output`. An invalid config file selects no format.
+pub fn is_json(flag: Option<Format>) -> bool {
+    let configured = || clap::ValueEnum::from_str(&Config::load().ok()?.output?, true).ok();
+    flag.or_else(configured) == Some(Format::Json)
 }
 
 /// Formats the notice shown on a terminal while a request is being retried. It names no cause, because a controller may itself be

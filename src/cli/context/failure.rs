@@ -2,7 +2,7 @@
 
 use std::{io, path::Path};
 
-use drigs_client::api::{ApiError, ErrorKind};
+use drigs_client::api::{ApiError, ErrorKind, ErrorReason};
 use drigs_client::spec::InputError;
 
 /// A command's error message and exit code.
@@ -13,6 +13,10 @@ pub struct Failure {
     pub message: String,
     /// The kind of API error, or `None` for a local error such as a failed write.
     pub kind: Option<ErrorKind>,
+    /// A stable code for scripts, if there is a more specific one than the kind and the exit code give.
+    pub reason: Option<&'static str>,
+    /// Whether the command has already reported the error, so that only JSON output includes `message`.
+    pub is_printed: bool,
 }
 
 /// Stable exit codes that scripts may rely on.
@@ -28,7 +32,7 @@ pub mod code {
 
 impl Failure {
     pub fn new(code: u8, message: impl Into<String>) -> Failure {
-        Failure { code, message: message.into(), kind: None }
+        Failure { code, message: message.into(), kind: None, reason: None, is_printed: false }
     }
 
     pub fn failed(message: impl Into<String>) -> Failure {
@@ -52,6 +56,29 @@ impl Failure {
         Failure::new(code, "")
     }
 
+    pub fn already_printed(self) -> Failure {
+        Failure { is_printed: true, ..self }
+    }
+
+    pub fn with_reason(self, reason: &'static str) -> Failure {
+        Failure { reason: Some(reason), ..self }
+    }
+
+    /// Returns the stable code that `-o json` prints. `docs/reference/client.md` lists them.
+    pub fn reason(&self) -> &'static str {
+        self.reason.unwrap_or(match (self.kind, self.code) {
+            (Some(ErrorKind::Invalid), _) | (None, code::USAGE) => "INVALID",
+            (Some(ErrorKind::NotFound), _) | (None, code::NOT_FOUND) => "NOT_FOUND",
+            (Some(ErrorKind::Denied), _) | (None, code::DENIED) => "DENIED",
+            (Some(ErrorKind::Unavailable), _) | (None, code::UNREACHABLE) => "UNAVAILABLE",
+            (Some(ErrorKind::Conflict), _) => "CONFLICT",
+            (Some(ErrorKind::Overloaded), _) => "OVERLOADED",
+            (Some(ErrorKind::Internal), _) => "INTERNAL",
+            (None, code::INTERRUPTED) => "INTERRUPTED",
+            (None, _) => "FAILED",
+        })
+    }
+
     pub fn is_unreachable(&self) -> bool {
         self.code == code::UNREACHABLE
     }
@@ -66,7 +93,8 @@ impl From<ApiError> for Failure {
             ErrorKind::Unavailable => code::UNREACHABLE,
             ErrorKind::Conflict | ErrorKind::Overloaded | ErrorKind::Internal => code::FAILED,
         };
-        Failure { code, message: error.message, kind: Some(error.kind) }
+        let reason = error.reason.map(ErrorReason::as_str);
+        Failure { code, message: error.message, kind: Some(error.kind), reason, is_printed: false }
     }
 }
 

@@ -32,5 +32,5 @@ impl Signals {
 
 /// Returns a failure with the exit code that a shell reports for a command killed by `signal`.
 pub fn killed_by(signal: u8) -> Failure {
-    Failure::quiet(128 + signal)
+    Failure::quiet(128 + signal).with_reason("INTERRUPTED")
 }

@@ -10,7 +10,7 @@ use crate::screen::table::{Cell, Table};
 use crate::{Failure, Screen, Session};
 use drigs_client::api::TargetRef;
 use drigs_client::blob::{self, Artifact, StoredFiles, StoredFilter};
-use drigs_core::model::{BlobKind, Bytes};
+use drigs_core::model::{BlobKind, Bytes, Input, TaskId};
 
 #[derive(Args, Clone, Debug)]
 pub struct ArtifactsArgs {
@@ -59,10 +59,20 @@ pub async fn earlier_attempts(
     (!job.is_ok_and(|it| it.spec.remote().checkpoint_sync)).then_some(note)
 }
 
+/// Returns [`earlier_attempts`] for the artifacts that `input` selects, as far as they are stored now.
+pub async fn input_warning(input: &Input, session: &Session<'_>) -> Option<String> {
+    let (job, task) = (input.job, input.task);
+    let target = task.map_or(TargetRef::Job(job), |index| TargetRef::Task(TaskId { job, index }));
+    let stored = StoredArgs::default().find(target, session).await.ok()?;
+    earlier_attempts(&stored, target, session).await
+}
+
 pub async fn run(args: ArtifactsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let target = args.target.unwrap_or_default().resolve(session).await?;
     let mut path = blob::relative_path(&args.path.unwrap_or_default())?;
     let stored = args.stored.find(target, session).await?;
+    let warning = earlier_attempts(&stored, target, session).await;
+    session.screen.warn(warning);
     if !path.as_os_str().is_empty() {
         path = stored.select(&path).await?.1.path;
     } else if let Err(explanation) = stored.require_any() {

@@ -16,6 +16,7 @@ use std::{
 
 use clap::{Args, ValueEnum};
 use futures::{StreamExt as _, stream, stream::BoxStream};
+use serde_json::json;
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::{sleep, timeout},
@@ -27,10 +28,11 @@ use self::{
     worker::worker_sources,
 };
 use crate::job::lookup::JobArg;
+use crate::setup::whoami;
 use crate::{
     Failure, Screen, Session, context::failure::code, data::artifacts::StoredArgs, screen::progress,
 };
-use drigs_client::api::{ErrorKind, TargetRef};
+use drigs_client::api::{ApiError, ErrorKind, TargetRef};
 use drigs_client::blob::{self, Source, Sources, StoredFiles, StoredFilter, Walked};
 use drigs_core::model::{AttemptId, BlobKind, TaskId, TaskState, counted};
 
@@ -108,8 +110,14 @@ async fn copy_path(args: &CpArgs, session: &mut Session<'_>) -> Result<(), Failu
         Some(report) => report,
         None => copy_finished(target, args, path, session).await?,
     };
-    session.screen.warn(report.skipped.iter().chain(&report.changed));
-    report.check().map_err(|error| Failure::failed(format!("some files were not copied: {error}")))
+    let warnings = Vec::from_iter(report.skipped.iter().chain(&report.changed));
+    session.screen.warn(&warnings);
+    let checked = report.check();
+    checked.map_err(|error| Failure::failed(format!("some files were not copied: {error}")))?;
+    session.screen.document.edit(|it| {
+        *it = json!({ "id": target.to_string(), "done": "copied", "warnings": warnings });
+    });
+    Ok(())
 }
 
 async fn copy_finished(
@@ -122,6 +130,14 @@ async fn copy_finished(
     let stored = match args.from {
         Some(Place::Code) => {
             let (job, kind) = (target.job(), BlobKind::Files);
+            // The listing that a job's readers get leaves out its code.
+            if let Ok(detail) = session.api.job(job, session.consistency).await
+                && !whoami::fetch(session).await?.may_act_as(&detail.job.user)
+            {
+                let owner = detail.job.user;
+                let message = format!("job {job} belongs to {owner}, and its code is private");
+                return Err(ApiError::new(ErrorKind::Denied, message).into());
+            }
             let filter = StoredFilter { job, kind, task: None, attempt: None, node: None };
             StoredFiles::find(session.api, filter, session.consistency).await?
         }
@@ -200,6 +216,9 @@ async fn copy_running(
         Ok(report) => return Ok(Some(report)),
         Err(error) => error,
     };
+    if failure.kind == Some(ErrorKind::Denied) {
+        failure.message += ". The directory of a running job is private";
+    }
     if matches!(failure.kind, Some(ErrorKind::Conflict | ErrorKind::Unavailable)) {
         if can_restart && finishes_soon(attempt.task, session).await {
             return Ok(None);
@@ -274,6 +293,7 @@ async fn copy(
     let (sources, feed) = Sources::new(sources);
     let copied = Arc::new(AtomicU64::new(0));
     let (counter, is_stream) = (copied.clone(), destination.is_stream());
+    let is_stdout = destination.is_stdout;
     let mut writing = Box::pin(blob::on_thread(move || destination.write(sources, &counter)));
     let transfer = async {
         let transfer = blob::run_with(feed, &mut writing);
@@ -289,6 +309,9 @@ async fn copy(
         _ = interrupt.recv() => None,
         _ = terminate.recv() => None,
     };
+    if is_stdout && (copied.load(Relaxed) > 0 || matches!(result, Some(Ok(_)))) {
+        screen.document.begin_data();
+    }
     match result {
         Some(Err(blob::Error::Io { source, .. })) if source.kind() == io::ErrorKind::BrokenPipe => {
             Err(source.into())

@@ -1,5 +1,7 @@
 //! `drigs dataset`: manages the datasets that `submit --dataset` gives to jobs.
 
+mod download;
+
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -8,12 +10,14 @@ use std::{
 use clap::{ArgGroup, Args, Subcommand};
 use serde_json::json;
 
+use crate::data::artifacts::input_warning;
+use crate::job::lookup::JobArg;
 use crate::{Failure, Session, Table, screen::progress};
-use drigs_client::api::{SecretOwner, TargetRef, blob::Scope, datasets::from_artifacts, new_key};
+use drigs_client::api::{SecretOwner, blob::Scope, datasets::from_artifacts, new_key};
 use drigs_client::blob::{self, Limits, Progress, Sink, WalkOptions, Walked, Walker};
 use drigs_client::spec;
 use drigs_core::model::{
-    Bytes, DatasetRef, DatasetSource, Input, NewDataset, TaskId, TaskState, TreeRef, UserName,
+    Bytes, DatasetRef, DatasetSource, NewDataset, TaskState, TreeRef, UserName,
 };
 
 #[derive(Args, Clone, Debug)]
@@ -32,6 +36,7 @@ Examples:
   drigs dataset create tokens --from-job 12:out --shared
   drigs dataset create corpus --command 'curl -fL https://example.org/corpus.tar | tar x'
   drigs dataset create imagenet --worker-path /data/imagenet
+  drigs dataset download ann/labels@2 ./labels
   drigs run --project --dataset labels=data -- python train.py";
 
 #[derive(Clone, Debug, Subcommand)]
@@ -41,6 +46,15 @@ enum DatasetAction {
     Create(CreateArgs),
     /// List your datasets, and those that others have shared
     List,
+    /// Copy a stored dataset to this machine
+    #[command(alias = "get")]
+    Download {
+        /// The dataset; without a version, the newest
+        #[arg(value_name = "[USER/]NAME[@VERSION]")]
+        dataset: DatasetRef,
+        /// Directory for its contents, in which files of the same names are replaced [default: ./NAME]
+        dir: Option<PathBuf>,
+    },
     /// Delete one version of a dataset, or all
     Delete {
         /// The dataset; without a version, all of its versions
@@ -58,8 +72,8 @@ struct CreateArgs {
     #[arg(group = "source")]
     path: Option<PathBuf>,
     /// Use the artifacts of one of your jobs
-    #[arg(long, group = "source", value_name = "JOB[.TASK][:PATH]", value_parser = spec::input)]
-    from_job: Option<Input>,
+    #[arg(long, group = "source", value_name = "JOB[.TASK][:PATH]", value_parser = job_and_path)]
+    from_job: Option<(JobArg, String)>,
     /// Shell command that fills the empty directory, once on each worker that needs it
     #[arg(long, group = "source")]
     command: Option<String>,
@@ -71,6 +85,12 @@ struct CreateArgs {
     shared: bool,
 }
 
+/// Splits `JOB[.TASK][:PATH]` into the job and the rest.
+fn job_and_path(text: &str) -> Result<(JobArg, String), String> {
+    let (job, rest) = text.split_at(text.find([':', '=']).unwrap_or(text.len()));
+    Ok((job.parse::<JobArg>().map_err(|error| error.to_string())?, rest.to_owned()))
+}
+
 pub async fn run(args: DatasetArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let owner = SecretOwner {
         explicit: args.user.is_some(),
@@ -79,6 +99,9 @@ pub async fn run(args: DatasetArgs, session: &mut Session<'_>) -> Result<(), Fai
     match args.action {
         DatasetAction::Create(args) => create(args, owner, session).await,
         DatasetAction::List => list(owner, session).await,
+        DatasetAction::Download { dataset, dir } => {
+            Box::pin(download::run(dataset, dir, owner, session)).await
+        }
         DatasetAction::Delete { dataset } => delete(dataset, owner, session).await,
     }
 }
@@ -95,11 +118,12 @@ async fn create(
     if let Some(path) = path {
         let tree = Box::pin(upload(&path, &owner.user, session)).await?;
         new.source = DatasetSource::Stored { tree, path: String::new() };
-    } else if let Some(input) = from_job {
+    } else if let Some((job, rest)) = from_job {
+        let target = job.resolve(session).await?;
+        let input = spec::input(&format!("{target}{rest}")).map_err(Failure::usage)?;
+        let warning = input_warning(&input, session).await;
+        session.screen.warn(warning);
         new.source = from_artifacts(session.api, &input).await?;
-        let target = input.task.map_or(TargetRef::Job(input.job), |index| {
-            TargetRef::Task(TaskId { job: input.job, index })
-        });
         let state = session.api.explain(target, session.consistency).await.map(|it| it.state);
         if let Ok(state) = state
             && state != TaskState::Completed

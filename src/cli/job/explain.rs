@@ -7,7 +7,7 @@ use clap::Args;
 use crate::data::artifacts::{StoredArgs, earlier_attempts};
 use crate::job::lookup::JobArg;
 use crate::{Failure, Screen, Session, Watch};
-use drigs_core::model::{Explanation, StartBasis};
+use drigs_core::model::{Explanation, StartBasis, TaskState};
 
 #[derive(Args, Clone, Debug)]
 pub struct ExplainArgs {
@@ -41,7 +41,9 @@ pub fn text(explanation: &Explanation, screen: &Screen<'_>) -> String {
     // Omit a reason that repeats the state (`RECOVERING`). The detail lines name the unreachable worker.
     if let Some(reason) = explanation.reason.filter(|it| it.as_str() != explanation.state.as_str())
     {
-        let _ = write!(text, " ({reason})");
+        let is_running = explanation.state == TaskState::Running;
+        let subject = if is_running { ", and some of its tasks are waiting" } else { "" };
+        let _ = write!(text, "{subject} ({reason})");
     }
     if let Some(ended) = explanation.ended {
         let _ = write!(text, " ({ended})");

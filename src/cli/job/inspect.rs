@@ -1,19 +1,20 @@
 //! `drigs inspect ID`: shows the details of a job, task or worker.
 
-use std::{fmt::Write as _, slice};
+use std::{collections::BTreeMap, fmt::Write as _, slice};
 
 use clap::Args;
 
 use crate::{
     Cell, Failure, Screen, Session, Table,
     data::artifacts::StoredArgs,
-    job::{jobs, lookup::JobArg, metrics},
+    job::{jobs, lookup::JobArg, metrics, wait::has_no_exit_code},
     monitor::workers,
 };
 use drigs_client::api::{EndingView, GpuView, JobDetail, TargetRef, TaskView, WorkerView};
 use drigs_client::spec::shell_entrypoint;
 use drigs_core::model::{
-    AttemptStage, Backend, JobSpec, Layout, LostAfter, Sweep, Timestamp, counted, submit_context,
+    AttemptStage, Backend, JobSpec, Layout, LostAfter, Sweep, TaskState, Timestamp, counted,
+    submit_context,
 };
 
 #[derive(Args, Clone, Debug)]
@@ -32,9 +33,9 @@ pub async fn run(args: InspectArgs, session: &mut Session<'_>) -> Result<(), Fai
         }
     }
     let target = subject.resolve(session).await.map_err(|failure| match &subject {
-        JobArg::Name(name) if !failure.is_unreachable() => {
-            Failure::not_found(format!("there is no job or worker `{name}`"))
-        }
+        JobArg::Name(name) if !failure.is_unreachable() => Failure::not_found(format!(
+            "there is no worker `{name}`, and you have no job of that name; another user's job needs its ID"
+        )),
         JobArg::Name(_) | JobArg::Id(_) | JobArg::Last => failure,
     })?;
     match target {
@@ -46,7 +47,8 @@ pub async fn run(args: InspectArgs, session: &mut Session<'_>) -> Result<(), Fai
                 false => None,
             };
             let table = |screen: &Screen<'_>| job(&detail, &gpus, checkpoint, screen);
-            metrics::show_with_details(target, &detail, table, session).await
+            metrics::show_with_details(target, &detail, table, session).await?;
+            mark_private(&detail, session);
         }
         TargetRef::Task(id) => {
             let Some(task) = &session.task(id).await? else {
@@ -56,14 +58,55 @@ pub async fn run(args: InspectArgs, session: &mut Session<'_>) -> Result<(), Fai
             // Do not truncate the row of a single task.
             session.screen.width = None;
             let stored_at = stored_checkpoint(target, session).await.flatten();
+            let detail = session.api.job(id.job, session.consistency).await?;
             let table = |screen: &Screen<'_>| {
                 let line = stored_at
                     .map(|at| format!("\nCheckpoint stored {}\n", screen.time_and_age(at)));
-                tasks(slice::from_ref(task), &gpus, None, screen) + &line.unwrap_or_default()
+                let values = screen.header.then(|| task_values(task, &detail));
+                tasks(slice::from_ref(task), &gpus, None, screen)
+                    + &values.unwrap_or_default()
+                    + &line.unwrap_or_default()
             };
-            metrics::show_with_details(target, task, table, session).await
+            metrics::show_with_details(target, task, table, session).await?;
+            mark_private(&detail, session);
         }
     }
+    Ok(())
+}
+
+/// Says what the cluster has hidden, if the job is private.
+fn privacy(JobDetail { job, spec, .. }: &JobDetail) -> Option<String> {
+    (spec.command == [submit_context::REDACTED]).then(|| {
+        format!(
+            "the command, parameters, output, results and files are private; {} can share the job with `drigs grant {} USER`",
+            job.user, job.job_id
+        )
+    })
+}
+
+fn mark_private(detail: &JobDetail, session: &Session<'_>) {
+    if privacy(detail).is_some() {
+        session.screen.document.edit(|it| it["private"] = true.into());
+    }
+}
+
+/// Formats a task's parameters and results as a paragraph, which is empty if there are none.
+fn task_values(task: &TaskView, detail: &JobDetail) -> String {
+    let pairs = |values: &BTreeMap<String, String>| {
+        joined(values.iter().map(|(name, value)| format!("{name}={}", quoted(value))))
+    };
+    let results = task.results.as_ref().filter(|_| privacy(detail).is_none());
+    let rows = [
+        ("Parameters", Some(pairs(&task.parameters))),
+        ("Results", results.map(|it| pairs(&it.values))),
+        ("Warning", results.and_then(|it| it.error.clone())),
+        ("Access", privacy(detail)),
+    ];
+    let row = |(name, value): (&str, Option<String>)| {
+        Some(format!("{name:<12} {}\n", value.filter(|it| !it.is_empty())?))
+    };
+    let text = String::from_iter(rows.into_iter().filter_map(row));
+    if text.is_empty() { text } else { format!("\n{text}") }
 }
 
 /// Returns when the target's oldest checkpoint was stored, or `None` if the user may not know.
@@ -123,6 +166,7 @@ fn job(
     line("State", state(detail));
     line("Warning", job.warnings.join("; "));
     line("User", job.user.to_string());
+    line("Access", privacy(detail).unwrap_or_default());
     line("Queue", format!("{}, priority {}", job.queue, job.priority));
     let context = |name: &str| spec.env.get(name).cloned();
     line("Command", command(spec));
@@ -168,7 +212,7 @@ fn job(
 
 /// Returns the (label, value) rows of `drigs inspect` for a job's files, inputs, artifacts, checkpoints, secrets, ports and
 /// service. The value is empty for a setting that the job does not use.
-fn remote_settings(spec: &JobSpec, checkpoints: String) -> [(&'static str, String); 7] {
+fn remote_settings(spec: &JobSpec, checkpoints: String) -> [(&'static str, String); 8] {
     let remote = spec.remote();
     let service = remote.service.iter().map(|service| {
         let callers = if service.shared { "all users" } else { "its owner" };
@@ -181,6 +225,7 @@ fn remote_settings(spec: &JobSpec, checkpoints: String) -> [(&'static str, Strin
     });
     [
         ("Files", joined(remote.files.iter().map(|tree| tree.size))),
+        ("Resumes", joined(remote.resume.iter())),
         ("Inputs", joined(remote.inputs.iter())),
         ("Artifacts", joined(remote.artifacts.iter().map(|path| quoted(path)))),
         ("Checkpoints", if remote.checkpoint_sync { checkpoints } else { String::new() }),
@@ -286,10 +331,15 @@ fn state(detail: &JobDetail) -> String {
     let job = &detail.job;
     let mut text = job.status.to_string();
     if let (false, Some(reason)) = (job.status.is_final(), job.reason_code()) {
+        if job.status == TaskState::Running {
+            text += ", and some tasks are waiting";
+        }
         let _ = write!(text, " ({reason}; see `drigs explain {}`)", job.job_id);
     }
     if let (true, Some(ended)) = (job.status.is_final(), &job.ended) {
-        let _ = write!(text, " ({})", jobs::outcome(ended));
+        if !has_no_exit_code(ended) || ended.message.is_none() {
+            let _ = write!(text, " ({})", jobs::outcome(ended));
+        }
         if let Some(message) = &ended.message {
             let _ = write!(text, ": {message}");
         }
@@ -437,6 +487,7 @@ fn gpu_names(task: &TaskView, gpus: &[GpuView]) -> String {
 fn outcome(ended: &EndingView) -> String {
     let summary = jobs::outcome(ended);
     match &ended.message {
+        Some(message) if has_no_exit_code(ended) => message.clone(),
         Some(message) => format!("{summary}: {message}"),
         None => summary,
     }

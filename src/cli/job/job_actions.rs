@@ -6,6 +6,7 @@ use clap::Args;
 use futures::TryStreamExt as _;
 use serde::Serialize;
 
+use crate::job::lookup::{Among, JobArg};
 use crate::{Failure, Session, context::pages};
 use drigs_client::api::{
     ApiError, ErrorKind, JobAction, JobFilter, JobView, MAX_CANCELLED, TargetRef, TaskFilter,
@@ -14,9 +15,9 @@ use drigs_core::model::{JobId, Sort as _, StateSet, TaskId, TaskState, UserName}
 
 #[derive(Args, Clone, Debug)]
 pub struct RequeueArgs {
-    /// Job or task IDs, such as 12 or 12.3
+    /// Job IDs, task IDs or names, such as 12, 12.3 or train
     #[arg(value_name = "ID", required = true)]
-    targets: Vec<TargetRef>,
+    targets: Vec<JobArg>,
     /// Requeue only tasks in these states, comma-separated: failed, cancelled, completed or running
     #[arg(short, long = "state", value_name = "STATES", value_delimiter = ',')]
     states: Vec<StateSet>,
@@ -24,17 +25,17 @@ pub struct RequeueArgs {
 
 #[derive(Args, Clone, Debug)]
 pub struct JobTargets {
-    /// Job IDs. Applies to all tasks of an array
+    /// Job IDs or names. Applies to all tasks of an array
     // Task IDs are parsed too, so that the controller can explain why it rejects them.
     #[arg(value_name = "JOB", required = true)]
-    targets: Vec<TargetRef>,
+    targets: Vec<JobArg>,
 }
 
 #[derive(Args, Clone, Debug)]
 pub struct CancelArgs {
-    /// Job or task IDs, such as 12 or 12.3
+    /// Job IDs, task IDs or names, such as 12, 12.3 or train
     #[arg(value_name = "ID", required_unless_present_any = ["user", "states", "name", "queue"])]
-    targets: Vec<TargetRef>,
+    targets: Vec<JobArg>,
     /// Cancel this user's unfinished jobs
     #[arg(short, long, value_name = "USER")]
     user: Option<String>,
@@ -59,11 +60,12 @@ pub async fn cancel(args: CancelArgs, session: &mut Session<'_>) -> Result<(), F
         || args.name.is_some()
         || args.queue.is_some()
         || !args.states.is_empty();
+    let targets = JobArg::resolve_all_unique(&args.targets, Among::Unfinished, session).await?;
     if !by_filter {
-        return apply_to_all("cancelled", args.targets, JobAction::Cancel, session).await;
+        return apply_to_all("cancelled", targets, JobAction::Cancel, session).await;
     }
-    let has_tasks = args.targets.iter().any(|target| matches!(target, TargetRef::Task(_)));
-    if has_tasks || (!args.targets.is_empty() && args.states.is_empty()) {
+    let has_tasks = targets.iter().any(|target| matches!(target, TargetRef::Task(_)));
+    if has_tasks || (!targets.is_empty() && args.states.is_empty()) {
         return Err(Failure::usage("cancel: specify job IDs or filters, not both"));
     }
     let states: Vec<TaskState> = args.states.into_iter().flat_map(StateSet::iter).collect();
@@ -71,7 +73,7 @@ pub async fn cancel(args: CancelArgs, session: &mut Session<'_>) -> Result<(), F
         return Err(Failure::usage(format!("--state: jobs that are {state} cannot be cancelled")));
     }
     let filter = JobFilter {
-        ids: args.targets.iter().map(|target| target.job()).collect(),
+        ids: targets.iter().map(|target| target.job()).collect(),
         states: states.clone(),
         user: args.user,
         name: args.name,
@@ -82,6 +84,7 @@ pub async fn cancel(args: CancelArgs, session: &mut Session<'_>) -> Result<(), F
     let jobs: Vec<_> = pages::jobs(session.api, filter, session.consistency).try_collect().await?;
     if jobs.is_empty() {
         session.screen.note("no unfinished job matches the filters");
+        session.screen.document.edit(|it| *it = serde_json::json!([]));
         return Ok(());
     }
     let states = if states.is_empty() { StateSet::ALL } else { states.into() };
@@ -156,16 +159,18 @@ async fn perform(
 }
 
 pub async fn hold(args: JobTargets, session: &mut Session<'_>) -> Result<(), Failure> {
-    apply_to_all("held", args.targets, JobAction::Hold, session).await
+    let targets = JobArg::resolve_all_unique(&args.targets, Among::Unfinished, session).await?;
+    apply_to_all("held", targets, JobAction::Hold, session).await
 }
 
 pub async fn release(args: JobTargets, session: &mut Session<'_>) -> Result<(), Failure> {
-    apply_to_all("released", args.targets, JobAction::Release, session).await
+    let targets = JobArg::resolve_all_unique(&args.targets, Among::Unfinished, session).await?;
+    apply_to_all("released", targets, JobAction::Release, session).await
 }
 
 pub async fn requeue(args: RequeueArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let mut targets = JobArg::resolve_all_unique(&args.targets, Among::All, session).await?;
     // A job is submitted after the jobs that it depends on, which must be requeued first.
-    let mut targets = args.targets;
     targets.order_by_key(|target| target.job());
     let states: Vec<TaskState> = args.states.into_iter().flat_map(StateSet::iter).collect();
     let action = if states.is_empty() {

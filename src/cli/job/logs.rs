@@ -52,10 +52,11 @@ const MAX_RESUMPTIONS: u32 = 20;
 const RESUME_AFTER: Duration = Duration::from_millis(500);
 
 pub async fn run(args: LogsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let follow = args.follow;
+    let (follow, document) = (args.follow, session.screen.document.clone());
     let target = args.target.clone().unwrap_or_default().resolve(session).await?;
     tokio::select! {
-        ended = show(target, args, session) => return ended,
+        // Empty output is data too.
+        ended = show(target, args, session) => return ended.map(|()| document.begin_data()),
         Ok(()) = tokio::signal::ctrl_c(), if follow => {}
     }
     session

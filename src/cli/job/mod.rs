@@ -10,6 +10,7 @@ pub(crate) mod metrics;
 pub(crate) mod rerun;
 pub(crate) mod results;
 pub(crate) mod run;
+pub(crate) mod sharing;
 pub(crate) mod submit;
 pub(crate) mod update;
 pub(crate) mod wait;

@@ -23,6 +23,7 @@ pub async fn run(args: submit::SubmitArgs, session: &mut Session<'_>) -> Result<
     let Some(id) = submitted.and_then(|submitted| submitted.job_id) else { return Ok(()) };
     let mut signals = Signals::catch(&[SIGINT, SIGTERM])?;
     session.screen.note(format!("submitted job {id}"));
+    session.screen.document.begin_data();
     let (api, user) = (session.api, session.user.clone());
     let cancel = async || match api.act(TargetRef::Job(id), JobAction::Cancel, user.clone()).await {
         Err(error) if error.kind != ErrorKind::Conflict => {

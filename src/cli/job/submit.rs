@@ -11,9 +11,13 @@ mod script_args;
 use std::{fs, io::Read as _};
 
 use clap::Args;
+use serde_json::Value;
 use uuid::Uuid;
 
 use crate::context::platform::Platform;
+use crate::context::signals::{Signals, killed_by};
+use crate::data::artifacts::input_warning;
+use crate::job::lookup;
 use crate::slurm::{
     script::{self, SlurmScript},
     translation::Submitter,
@@ -21,7 +25,7 @@ use crate::slurm::{
 use crate::{Failure, Format, Screen, Session, attach::services, job::wait};
 use drigs_client::api::{
     Api, ApiError, Consistency, ErrorKind, ErrorReason, SubmitRequest, Submitted,
-    blob::is_incomplete,
+    blob::is_incomplete, json,
 };
 use drigs_client::spec::{self, Draft, InputError, Span, SpecFlags, SubmitContext, sbatch::Mode};
 use drigs_core::model::{
@@ -251,6 +255,15 @@ impl Prepared {
     }
 }
 
+/// Like [`read_flags`], and looks up the jobs that the flags name.
+pub async fn read_named_flags(
+    flags: &SpecFlags,
+    session: &mut Session<'_>,
+) -> Result<Draft, Failure> {
+    let flags = lookup::with_ids(session, |ids| flags.with_ids(ids)).await?;
+    read_flags(&flags, session.api).await
+}
+
 /// Converts job flags to settings, and checks their GPU request.
 pub async fn read_flags(flags: &SpecFlags, api: &dyn Api) -> Result<Draft, Failure> {
     let draft = flags.clone().into_draft(&|name| std::env::var(name).ok(), Span::new)?;
@@ -290,14 +303,14 @@ pub async fn submit(
 /// Returns at least one job, each with the place where it is defined, and warnings for the user.
 async fn prepare(
     args: &SubmitArgs,
-    session: &Session<'_>,
+    session: &mut Session<'_>,
 ) -> Result<(Vec<(Prepared, Span)>, Vec<String>), Failure> {
     let env = submit_env(&session.screen);
     let user = args.owner().unwrap_or_else(|| session.user.clone());
     let token = session.remote.and_then(|(_, it)| it.client_config().token.as_deref());
     let directory = env.directory.as_deref().unwrap_or("/");
     let submitter = Submitter { api: session.api, user: &user, token, directory };
-    let (jobs, warnings) = Box::pin(read(args, &env, submitter)).await?;
+    let (jobs, warnings) = Box::pin(read(args, &env, submitter, session)).await?;
     Ok((jobs, [args.spec.warnings(), warnings].concat()))
 }
 
@@ -350,7 +363,10 @@ pub async fn send(
     let key = args.key();
     let mut request = args.request(&prepared.spec, owner, &key, session);
     let answer = prepared.send(&mut request, session).await?;
-    let submitted = answer.map_err(|error| with_retry_hint(error, &key))?;
+    let mut submitted = answer.map_err(|error| with_retry_hint(error, &key))?;
+    for input in &request.spec.remote().inputs {
+        submitted.warnings.extend(input_warning(input, session).await);
+    }
     session.screen.warn(&submitted.warnings);
     let Some(id) = submitted.job_id else {
         let dry_run = dry_run::DryRun::new(&request.spec, &submitted);
@@ -396,7 +412,27 @@ fn describe(id: JobId, submitted: &Submitted) -> String {
 }
 
 async fn wait_for(jobs: &[JobId], session: &mut Session<'_>) -> Result<(), Failure> {
-    let finished = wait::until_finished(jobs, None, session).await?;
+    let finished = if session.screen.format == Format::Json {
+        // The document with the IDs is printed when the command ends, so a signal must not kill the process.
+        let mut signals = Signals::catch(&[libc::SIGTERM])?;
+        jobs.iter().for_each(|id| session.screen.note(format!("submitted job {id}")));
+        tokio::select! {
+            finished = wait::until_finished(jobs, None, session) => finished?,
+            signal = signals.next() => return Err(killed_by(signal)),
+        }
+    } else {
+        wait::until_finished(jobs, None, session).await?
+    };
+    session.screen.document.edit(|document| {
+        let submissions = match document {
+            Value::Array(several) => several.as_mut_slice(),
+            one => std::slice::from_mut(one),
+        };
+        for (submission, job) in submissions.iter_mut().zip(&finished) {
+            submission["status"] = json::to_value(&job.status);
+            submission["ended"] = json::to_value(&job.ended);
+        }
+    });
     wait::print_warnings(&finished, session);
     for job in &finished {
         session.screen.note(wait::summary(job));
@@ -443,10 +479,11 @@ async fn read(
     args: &SubmitArgs,
     env: &SubmitContext,
     submitter: Submitter<'_>,
+    session: &mut Session<'_>,
 ) -> Result<(Vec<(Prepared, Span)>, Vec<String>), Failure> {
     let one = |prepared| vec![(prepared, Span::new("submit"))];
     let environment = |name: &str| std::env::var(name).ok();
-    let mut flags = read_flags(&args.spec, submitter.api).await?;
+    let mut flags = read_named_flags(&args.spec, session).await?;
     let refuse_mode = || match args.script_mode {
         Some(_) => Err(Failure::usage(
             "--script-mode applies only to a script; remove the flag, or put the command in a script",
@@ -470,7 +507,9 @@ async fn read(
         error
     })?;
     let (name, text) = match source {
-        Source::JobFile(drafts) => {
+        Source::JobFile { name, text } => {
+            let drafts = lookup::with_ids(session, |ids| spec::read_with_ids(name, &text, ids));
+            let drafts = drafts.await??;
             refuse_mode()?;
             let is_single = drafts.len() == 1;
             let prepare = |(draft, span): (Draft, Span)| match Prepared::new(
@@ -510,7 +549,7 @@ async fn read(
 
 /// The contents of the file that `drigs submit` was given.
 enum Source<'a> {
-    JobFile(Vec<(Draft, Span)>),
+    JobFile { name: &'a str, text: String },
     Script { name: &'a str, text: String },
 }
 
@@ -534,7 +573,7 @@ fn read_source<'a>(file: &'a str, args: &[String]) -> Result<Source<'a>, InputEr
             "a job file takes no arguments, but got `{extra}`; add that argument to the command in the job file"
         )));
     }
-    Ok(Source::JobFile(spec::read_documents(name, &text)?))
+    Ok(Source::JobFile { name, text })
 }
 
 fn read_named(file: &str) -> Result<String, InputError> {

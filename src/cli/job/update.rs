@@ -2,18 +2,19 @@
 
 use clap::Args;
 
+use crate::job::lookup::{self, Among, JobArg};
 use crate::job::submit::check_gpus;
 use crate::{Failure, Session, job::job_actions};
 use drigs_client::api::{JobAction, TargetRef, UpdateRequest, new_key};
-use drigs_client::spec::{SubmitContext, Syntax, UpdateDraft};
+use drigs_client::spec::{SubmitContext, Syntax, UpdateDraft, names};
 use drigs_core::model::{JobId, JobUpdate, is_default};
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct UpdateArgs {
-    /// Job IDs
+    /// Job IDs or names
     #[arg(value_name = "ID", required = true)]
-    ids: Vec<JobId>,
+    ids: Vec<JobArg<JobId>>,
     #[command(flatten)]
     settings: UpdateDraft,
 }
@@ -24,10 +25,15 @@ Examples:
   drigs update 12 13 --queue night --gpus 2
   drigs update 12 --dependency none --max-running 4";
 
-pub async fn run(args: UpdateArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+pub async fn run(mut args: UpdateArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     session.screen.warn(args.settings.warnings());
     let gpus = args.settings.gpus.as_deref().xor(args.settings.gpus_per_node.as_deref());
     check_gpus(gpus.filter(|it| !it.is_empty() && *it != "any"), session.api).await?;
+    let ids = JobArg::resolve_all_unique(&args.ids, Among::Unfinished, session).await?;
+    if let Some(text) = args.settings.dependencies.take() {
+        let replace = |ids: names::Ids<'_>| names::replace("--dependency", &text, ids);
+        args.settings.dependencies = lookup::with_ids(session, replace).await?;
+    }
     let screen = &session.screen;
     let context =
         SubmitContext { now: screen.now(), time_zone: screen.time_zone.clone(), directory: None };
@@ -37,7 +43,7 @@ pub async fn run(args: UpdateArgs, session: &mut Session<'_>) -> Result<(), Fail
             "update: give a new setting, such as --time 4h or --priority 10; see `drigs help update`",
         ));
     }
-    let targets = args.ids.into_iter().map(TargetRef::Job).collect();
+    let targets = ids.into_iter().map(TargetRef::Job).collect();
     // Clusters below feature level 10 can change only the priority, with a job action.
     if let Some(priority) = update.priority
         && update == (JobUpdate { priority: Some(priority), ..JobUpdate::default() })

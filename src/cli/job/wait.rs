@@ -8,7 +8,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::attach::outage::{MAX_OUTAGE, RETRY_INTERVAL};
 use crate::job::lookup::JobArg;
 use crate::{Failure, Session, code, job::jobs};
-use drigs_client::api::{ApiError, ErrorKind, JobView};
+use drigs_client::api::{ApiError, EndingView, ErrorKind, JobView, json};
 use drigs_client::spec;
 use drigs_core::model::{JobId, Millis, TaskState};
 
@@ -82,6 +82,7 @@ pub async fn poll(
             Ok(reply) => {
                 last_reply = Instant::now();
                 if expired {
+                    session.screen.document.edit(|it| it["jobs"] = json::to_value(&reply.jobs));
                     return Err(timeout_error(&reply.jobs));
                 }
             }
@@ -103,15 +104,14 @@ fn timeout_error(jobs: &[JobView]) -> Failure {
     let unfinished = jobs.iter().filter(|job| !job.status.is_final());
     let unfinished: Vec<String> =
         unfinished.map(|job| format!("job {} is {}", job.job_id, job.status)).collect();
-    Failure::failed(format!("timed out: {}", unfinished.join(", ")))
+    Failure::failed(format!("timed out: {}", unfinished.join(", "))).with_reason("WAIT_TIMEOUT")
 }
 
 /// If any job was unsuccessful, returns an error that makes `drigs` exit with the first such job's exit code.
 pub fn exit_status(jobs: &[JobView]) -> Result<(), Failure> {
-    match jobs.iter().map(exit_code).find(|code| *code != 0) {
-        Some(code) => Err(Failure::quiet(code)),
-        None => Ok(()),
-    }
+    let Some(job) = jobs.iter().find(|job| exit_code(job) != 0) else { return Ok(()) };
+    let reason = if job.status == TaskState::Cancelled { "JOB_CANCELLED" } else { "JOB_FAILED" };
+    Err(Failure::new(exit_code(job), summary(job)).with_reason(reason).already_printed())
 }
 
 /// Returns the job's exit code as a shell would report it, or 1 for an unsuccessful job without one.
@@ -136,12 +136,16 @@ pub fn print_warnings(jobs: &[JobView], session: &mut Session<'_>) {
 
 /// Formats the job's outcome as one line.
 pub fn summary(job: &JobView) -> String {
-    let mut text = format!("job {} {}", job.job_id, job.status);
-    if let Some(ended) = &job.ended {
-        text = format!("{text}: {}", jobs::outcome(ended));
-        if let Some(message) = &ended.message {
-            text = format!("{text} ({message})");
-        }
+    let text = format!("job {} {}", job.job_id, job.status);
+    let Some(ended) = &job.ended else { return text };
+    match &ended.message {
+        Some(message) if has_no_exit_code(ended) => format!("{text}: {message}"),
+        Some(message) => format!("{text}: {} ({message})", jobs::outcome(ended)),
+        None => format!("{text}: {}", jobs::outcome(ended)),
     }
-    text
+}
+
+/// Whether the reason is `EXIT` although the command did not fail. Only the message explains such an outcome.
+pub fn has_no_exit_code(ended: &EndingView) -> bool {
+    ended.reason == "EXIT" && ended.exit_code.is_none()
 }

@@ -42,6 +42,7 @@ pub async fn run(args: DashboardArgs, session: &mut Session<'_>) -> Result<(), F
     let mut signals = Signals::catch(&[libc::SIGINT, libc::SIGTERM])?;
     // Not `localhost`, which can mean ::1, where another user may listen.
     let url = format!("http://{}/#key={key}", listener.local_addr()?);
+    session.screen.document.begin_stream();
     session.screen.show(&json!({ "url": url }), |_| format!("{url}\n"))?;
     session.screen.note("serving the dashboard at this address; press Ctrl-C to stop");
     let proxy = Proxy::new(upstream.clone(), &key, connection.client_config().token.clone());

@@ -60,6 +60,7 @@ pub async fn run(args: EventsArgs, session: &mut Session<'_>) -> Result<(), Fail
         }
         return Ok(());
     }
+    session.screen.document.begin_stream();
     let following = async {
         let mut page = page;
         let mut filter = EventFilter { patience: POLL_TIMEOUT, ..filter };

@@ -44,6 +44,7 @@ pub async fn run(args: TopArgs, session: &mut Session<'_>) -> Result<(), Failure
     let mut sigterm = signal(SignalKind::terminate()).map_err(to_failure)?;
     // `try_init` installs a panic hook that restores the terminal.
     let mut terminal = ratatui::try_init().map_err(to_failure)?;
+    session.screen.document.begin_data();
     let every = Duration::from_secs(args.every);
     let result = tokio::select! {
         result = watch(&mut terminal, EventStream::new(), every, session) => result,

@@ -1,6 +1,7 @@
 //! Output formatting for stdout and stderr.
 
 pub(crate) mod csv;
+pub(crate) mod document;
 pub(crate) mod progress;
 pub(crate) mod table;
 mod time;
@@ -10,6 +11,7 @@ use std::{fmt, io::Write};
 
 use serde::Serialize;
 
+use self::document::Document;
 use crate::Failure;
 use drigs_client::api::json;
 use drigs_client::telemetry::sanitize::{sanitize, sanitize_with_colours};
@@ -38,10 +40,12 @@ pub struct Screen<'a> {
     pub clock: &'a dyn Fn() -> Timestamp,
     /// Whether to clear the terminal before the next output.
     pub clear: bool,
+    pub document: Document,
 }
 
 impl Screen<'_> {
     /// Prints a command's result in the format that `--output` selects. The `table` callback renders the human-readable formats.
+    /// JSON is printed when the command ends; see [`Document`].
     pub fn show(
         &mut self,
         view: &impl Serialize,
@@ -49,7 +53,10 @@ impl Screen<'_> {
     ) -> Result<(), Failure> {
         let text = match self.format {
             Format::Table | Format::Wide => table(self),
-            Format::Json => format!("{:#}\n", json::to_value(view)),
+            Format::Json => match &*self.document.put(json::to_value(view)) {
+                [] => return Ok(()),
+                due => due.iter().map(|it| format!("{it:#}\n")).collect(),
+            },
             Format::Yaml => serde_saphyr::to_string(&json::to_value(view))
                 .map_err(|error| Failure::failed(format!("cannot write YAML: {error}")))?,
             Format::Csv => csv::text(&json::to_released_value(view), self.header),
@@ -72,6 +79,7 @@ impl Screen<'_> {
 
     /// Writes bytes, such as job output, to stdout unchanged, including any terminal escape sequences.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+        self.document.begin_data();
         self.out.write_all(bytes)?;
         self.out.flush()?;
         Ok(())

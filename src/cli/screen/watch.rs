@@ -27,6 +27,7 @@ impl Watch {
         mut show: impl AsyncFnMut(&mut Session<'_>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let Some(seconds) = self.watch else { return show(session).await };
+        session.screen.document.begin_stream();
         let repeat = async {
             loop {
                 session.screen.clear = session.screen.width.is_some();

@@ -11,12 +11,12 @@ const GROUPS: &[(&str, &str)] = &[
     ("Run jobs", "run submit rerun shell jobs logs results wait inspect explain"),
     ("Connect to jobs", "exec ssh ssh-config port-forward services"),
     ("Files and secrets", "cp artifacts dataset secret"),
-    ("Manage jobs", "cancel hold release requeue update"),
+    ("Manage jobs", "cancel hold release requeue update grant revoke"),
     ("Monitor the cluster", "status top dashboard workers gpus events usage utilization"),
     ("Scheduling", "queue policy quota share reservation simulate"),
     ("Run a cluster", "init join leave lab server controller worker"),
     ("Administration", "cluster user token settings notify storage doctor"),
-    ("Other commands", "login whoami slurm completions help"),
+    ("Other commands", "login whoami skill slurm completions help"),
 ];
 
 /// The sections of `drigs -h`.
@@ -31,7 +31,7 @@ const SHORT_GROUPS: &[(&str, &str)] = &[
 const COMMON_FLAGS: &[(&str, &str)] = &[
     ("run", "project with gpus cpus-per-task mem time job-name env sweep artifacts label retry dry-run"),
     ("submit", "project with gpus cpus-per-task mem time job-name env sweep artifacts label retry wait"),
-    ("rerun", "project gpus cpus-per-task mem time job-name env sweep wait dry-run"),
+    ("rerun", "resume project gpus cpus-per-task mem time job-name env sweep wait dry-run"),
     ("shell", "project with gpus cpus-per-task mem time dataset container idle-timeout"),
     ("update", "time priority queue gpus cpus-per-task mem max-running dependency"),
     ("simulate", "cluster machines compare scale-load by-user plot"),

@@ -4,4 +4,5 @@ pub(crate) mod aliases;
 pub(crate) mod doctor;
 pub(crate) mod help;
 pub(crate) mod login;
+pub(crate) mod skill;
 pub(crate) mod whoami;

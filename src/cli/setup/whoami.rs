@@ -16,6 +16,13 @@ pub struct Caller {
     pub job_owner: UserName,
 }
 
+impl Caller {
+    /// Whether the caller is `owner` or an admin.
+    pub fn may_act_as(&self, owner: &UserName) -> bool {
+        self.role == Role::Admin || self.job_owner == *owner
+    }
+}
+
 pub async fn run(session: &mut Session<'_>) -> Result<(), Failure> {
     let caller = fetch(session).await?;
     let Caller { user, role, credential, job_owner } = &caller;

@@ -8,7 +8,7 @@ use std::{
 
 use clap::Args;
 
-use crate::{Failure, slurm::context::print};
+use crate::Failure;
 use drigs_client::telemetry::print_stderr;
 
 /// The Slurm commands that DRIGS implements.
@@ -26,7 +26,7 @@ pub struct InstallArgs {
 }
 
 /// Creates all links, or none if the directory has another program under one of the names. Replaces links to another DRIGS.
-pub fn run(args: &InstallArgs) -> Result<(), Failure> {
+pub fn run(args: &InstallArgs, out: &mut dyn io::Write) -> Result<(), Failure> {
     let dir = &args.dir;
     let program = env::current_exe()
         .map_err(|error| Failure::failed(format!("cannot find this program's path: {error}")))?;
@@ -40,7 +40,7 @@ pub fn run(args: &InstallArgs) -> Result<(), Failure> {
         )));
     }
     create_links(dir, &program).map_err(|error| Failure::cannot_write(dir, error))?;
-    print(&format!("installed {} in {}\n", COMMANDS.join(", "), dir.display()))?;
+    writeln!(out, "installed {} in {}", COMMANDS.join(", "), dir.display())?;
     let path = env::var_os("PATH").unwrap_or_default();
     let first = env::split_paths(&path).map(|dir| dir.join("sbatch")).find(|file| file.exists());
     match first {

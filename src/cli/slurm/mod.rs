@@ -33,7 +33,7 @@ pub(super) mod translation;
 mod variables;
 mod wrapper;
 
-use std::{ffi::OsString, path::Path, process::ExitCode};
+use std::{ffi::OsString, io::Write, path::Path, process::ExitCode};
 
 use clap::{Args, Subcommand};
 
@@ -73,9 +73,9 @@ pub fn run_if_asked() -> Option<ExitCode> {
 }
 
 /// Runs the subcommands of `drigs slurm` that are not Slurm's own.
-pub fn run(args: &SlurmArgs) -> Result<(), Failure> {
+pub fn run(args: &SlurmArgs, out: &mut dyn Write) -> Result<(), Failure> {
     match &args.action {
-        Action::Install(args) => install::run(args),
+        Action::Install(args) => install::run(args, out),
     }
 }
 

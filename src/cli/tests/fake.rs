@@ -88,6 +88,7 @@ pub fn with_session<T>(
         time_zone: jiff::tz::TimeZone::UTC,
         clock: &|| NOW,
         clear: false,
+        document: Default::default(),
     };
     let connect_to = &|_| Ok(Box::new(fake.peer()) as Box<dyn Api>);
     let (user, consistency) = (UserName::from("ada"), Consistency::Linearizable);
@@ -147,6 +148,9 @@ pub fn jobs() -> Vec<JobView> {
         time_limit_ms: None,
         warnings: Vec::new(),
         asleep: false,
+        command: None,
+        project: None,
+        readers: Vec::new(),
     };
     let ended = |reason: &str, exit_code, signal| EndingView {
         reason: reason.to_owned(),

@@ -12,7 +12,7 @@ use clap::Parser as _;
 use expect_test::{Expect, expect};
 
 use self::fake::{Fake, task, with_session};
-use super::{Arguments, dispatch};
+use super::{Arguments, Document, Format, dispatch};
 use drigs_client::api::{ClusterView, EndingView, ErrorKind, TaskView};
 use drigs_core::model::TaskState;
 
@@ -24,20 +24,19 @@ fn run_on(fake: &Fake, line: &str) -> String {
         Err(error) => return format!("usage: {}\n", drigs_client::spec::one_line_error(&error)),
     };
     let (mut out, mut err) = (Vec::new(), Vec::new());
+    let (document, format) = (Document::default(), arguments.global.output.unwrap_or_default());
     let result = with_session(fake, &mut out, &mut err, async |mut session| {
-        session.screen.format = arguments.global.output.unwrap_or_default();
+        (session.screen.document, session.screen.format) = (document.clone(), format);
         session.screen.header = !arguments.global.no_header;
         dispatch(arguments.command, session).await
     });
+    let code = document.finish(result, format == Format::Json, &mut out, &mut err);
     let mut text = String::from_utf8(out).unwrap();
     for line in String::from_utf8(err).unwrap().lines() {
         text += &format!("! {line}\n");
     }
-    if let Err(failure) = result {
-        if !failure.message.is_empty() {
-            text += &format!("! drigs: {}\n", failure.message);
-        }
-        text += &format!("exit {}\n", failure.code);
+    if code != 0 {
+        text += &format!("exit {code}\n");
     }
     text
 }
@@ -679,10 +678,23 @@ fn job_actions() {
         "submit -W -o json -- true",
         expect![[r#"
         {
+          "ended": {
+            "exit_code": 3,
+            "message": null,
+            "reason": "EXIT",
+            "signal": null
+          },
+          "error": {
+            "detail": "job 12 FAILED: EXIT 3",
+            "exit_code": 3,
+            "reason": "JOB_FAILED"
+          },
           "job_id": 12,
+          "status": "FAILED",
           "tasks": 1,
           "warnings": []
         }
+        ! submitted job 12
         ! job 12 FAILED: EXIT 3
         exit 3
     "#]],

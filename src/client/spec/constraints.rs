@@ -15,10 +15,13 @@ pub fn dependencies(text: &str) -> Parsed<Dependencies> {
     Ok(all)
 }
 
+/// Whether `word` is a kind of dependency, such as `afterok`.
+pub fn is_kind(word: &str) -> bool {
+    DependencyKind::from_name(word).is_some() || matches!(word, "after" | "aftercorr")
+}
+
 fn add_dependencies(all: &mut Dependencies, part: &str) -> Parsed<()> {
     let words: Vec<&str> = part.split(':').collect();
-    let is_kind =
-        |word| DependencyKind::from_name(word).is_some() || matches!(word, "after" | "aftercorr");
     let is_id = |word: &str| word.parse::<JobId>().is_ok() || word.parse::<TaskId>().is_ok();
     let (name, ids) = match (words[0], &words[1..]) {
         ("singleton", []) => {

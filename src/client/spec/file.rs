@@ -8,6 +8,7 @@ use crate::spec::{
     Draft, InputError, Span,
     builder::Key,
     fields::FIELDS,
+    names::{self, Ids},
     node::{self, Node, Value},
 };
 use drigs_core::model::{Collect as _, JobSpec, Sort as _};
@@ -43,6 +44,24 @@ pub fn read_documents(file: &str, text: &str) -> Result<Vec<(Draft, Span)>, Inpu
         jobs if jobs.is_empty() => Ok(vec![(read_file(file, text)?, Span::new(file))]),
         jobs => Ok(jobs),
     }
+}
+
+/// Like [`read_documents`], and accepts the names of jobs in a file with one document. With several, a name could be meant for
+/// another of them, which has no ID yet.
+///
+/// # Errors
+/// The same as for [`read_file`].
+pub fn read_with_ids(
+    file: &str,
+    text: &str,
+    ids: Ids<'_>,
+) -> Result<Vec<(Draft, Span)>, InputError> {
+    if let Ok(mut root) = node::parse(file, text)
+        && names::replace_in_file(&mut root, ids)
+    {
+        return Ok(vec![(read_job(&root, &Span::new(file))?, Span::new(file))]);
+    }
+    read_documents(file, text)
 }
 
 /// Parses an HTTP submission: a job file, or the `{name, spec: {…}, priority}` request of DRIGS 0.1.

@@ -8,6 +8,7 @@ use crate::spec::{
     Draft, InputError, Span,
     builder::{Environment, Flag},
     fields::FIELDS,
+    names::{self, Ids},
     value,
 };
 
@@ -20,14 +21,22 @@ fn flags() -> impl Iterator<Item = (&'static str, &'static Flag<Draft>)> {
     FIELDS.iter().flat_map(|field| field.flags.iter().map(|flag| (field.name, flag)))
 }
 
+/// Adds the job flags to `command`. With `allows_names`, they may name jobs; see [`SpecFlags::with_ids`].
+fn add_flags(command: Command, allows_names: bool) -> Command {
+    command.args(flags().map(|(_, flag)| {
+        // Only checks the syntax: the submitter's environment is not known until `into_draft`.
+        let check = move |text: &str| {
+            let replaced = names::replace(flag.name, text, &mut |_| String::from("1"));
+            let text = replaced.as_deref().filter(|_| allows_names).unwrap_or(text);
+            (flag.set)(&mut Draft::default(), text, &|_| Some(String::new()))
+        };
+        flag.arg.clone().value_parser(check)
+    }))
+}
+
 impl Args for SpecFlags {
     fn augment_args(command: Command) -> Command {
-        command.args(flags().map(|(_, flag)| {
-            // Only checks the syntax: the submitter's environment is not known until `into_draft`.
-            let check =
-                |text: &str| (flag.set)(&mut Draft::default(), text, &|_| Some(String::new()));
-            flag.arg.clone().value_parser(check)
-        }))
+        add_flags(command, true)
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -56,10 +65,22 @@ impl SpecFlags {
     /// Parses the flags on one directive line of a job script, such as `#DRIGS --gpus 2`. `span` is the line's location, for
     /// errors.
     pub fn from_directive(words: &[String], span: &Span) -> Result<SpecFlags, InputError> {
-        Self::augment_args(Command::new("drigs").no_binary_name(true).disable_help_flag(true))
+        add_flags(Command::new("drigs").no_binary_name(true).disable_help_flag(true), false)
             .try_get_matches_from(words)
             .and_then(|matches| Self::from_arg_matches(&matches))
             .map_err(|error| span.error(one_line_error(&error)))
+    }
+
+    /// Replaces the names of jobs by their IDs.
+    #[doc(hidden)]
+    pub fn with_ids(&self, ids: Ids<'_>) -> SpecFlags {
+        let mut flags = self.clone();
+        for (flag, values) in &mut flags.0 {
+            for text in values {
+                *text = names::replace(flag, text, ids).unwrap_or_else(|| std::mem::take(text));
+            }
+        }
+        flags
     }
 
     /// Returns a warning for each size that is so small that its unit is probably missing.

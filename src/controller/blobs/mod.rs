@@ -15,6 +15,7 @@ pub(super) mod backup;
 mod backend;
 mod config;
 mod directory;
+mod grants;
 mod index;
 mod listings;
 mod maintenance;
@@ -28,6 +29,7 @@ mod refusals;
 mod repository;
 mod search;
 mod service;
+mod shared_datasets;
 mod verify;
 mod walk;
 

@@ -9,12 +9,14 @@ use uuid::Uuid;
 
 use super::{
     config::StorageConfig,
+    grants::TreeChunks,
     maintenance::Maintenance,
     membership::{Handover, voters_after},
     metrics::StorageMetrics,
     node::Node,
     peers::Peers,
     quorum::{self, Quorum},
+    shared_datasets::SharedDatasets,
     verify::{SubmissionVerifier, Verified, verify},
     walk,
 };
@@ -34,7 +36,8 @@ use drigs_client::rpc::{
     account::current_user, blob::PeerClient, connector::Connector, dialer::Dialer,
 };
 use drigs_core::model::{
-    AttemptId, BlobChange, BlobCommit, Epoch, Problem, Role, Sort as _, TreeRef, UserName, WorkerId,
+    AttemptId, BlobChange, BlobCommit, BlobHash, BlobRef, Epoch, Problem, Role, Sort as _, TreeRef,
+    UserName, WorkerId,
 };
 use drigs_core::scheduler::preparation;
 use drigs_core::state::{Command, State};
@@ -49,6 +52,8 @@ struct Service {
     maintenance: Arc<Maintenance>,
     handover: Handover,
     submissions: SubmissionVerifier,
+    granted: TreeChunks,
+    shared: SharedDatasets,
     /// The user who owns an upload if the caller authenticated with the cluster secret and named no user.
     default_user: UserName,
 }
@@ -84,6 +89,8 @@ impl Storage {
             maintenance,
             handover: Handover::default(),
             submissions: SubmissionVerifier::default(),
+            granted: TreeChunks::default(),
+            shared: SharedDatasets::default(),
             default_user: current_user(),
         };
         Storage(Some(Arc::new(service)))
@@ -205,7 +212,7 @@ impl Service {
                 .await
                 .map(|()| Response::Done),
             Request::Get { scope, hash } => {
-                let owner = self.owner(principal, scope).await?;
+                let owner = self.owner_of_chunk(principal, scope, hash).boxed().await?;
                 quorum::read(self.node.clone(), owner, hash)
                     .await
                     .map(Response::Chunk)
@@ -330,6 +337,38 @@ impl Service {
         }
         let owner = self.owner(principal, scope).await?;
         Quorum::new(&self.node, owner, self.node.peers.voters())
+    }
+
+    /// Like [`Self::owner`], and also finds a chunk of a job or dataset that another user has let the caller, or the caller's job,
+    /// read.
+    async fn owner_of_chunk(
+        &self,
+        principal: &Principal,
+        scope: Scope,
+        hash: BlobHash,
+    ) -> Result<UserName, ApiError> {
+        let roots = |blobs: Vec<&BlobRef>| {
+            Vec::from_iter(blobs.iter().map(|it| (it.owner.clone(), it.tree.root)))
+        };
+        let owner = self.owner(principal, scope.clone()).await;
+        let trees = match (scope, &owner) {
+            (Scope::Attempt { attempt, .. }, Ok(_)) => {
+                let raft = &self.node.peers.replica.raft;
+                raft.read(|state| roots(state.granted_inputs(attempt.task.job)))
+            }
+            (Scope::Job(job), Err(error)) if error.kind == ErrorKind::Denied => {
+                let Some(user) = principal.caller()?.user() else { return owner };
+                // A stale copy could lack a grant, a revocation or the latest upload.
+                self.node.peers.catch_up().boxed().await?;
+                self.node.peers.replica.raft.read(|state| roots(state.granted_trees(job, user)))
+            }
+            (Scope::User(Some(named)), Ok(caller)) if named != *caller => {
+                self.node.peers.catch_up().boxed().await?;
+                self.shared.trees(&self.node, &named, hash).await?
+            }
+            _ => return owner,
+        };
+        self.granted.owner(&self.node, trees, hash).await?.map_or(owner, Ok)
     }
 
     /// Returns the user whose stored data a request addresses, directly or through a job. Fails if the caller may not access that

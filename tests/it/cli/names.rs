@@ -1,4 +1,4 @@
-//! Commands that only read take a job's name, and default to the user's last job.
+//! Commands take a job's name, and those that only read default to the user's last job.
 
 use std::io::{BufRead as _, BufReader};
 
@@ -68,7 +68,9 @@ fn a_name_selects_my_newest_job_with_exactly_that_name() {
     assert!(user.json(&["inspect", "worker-1"])["worker_id"].is_string());
     for command in ["cancel", "kill", "hold", "release", "requeue", "rerun", "update"] {
         assert_rejected(&user, &[command], 2, &["required"]);
-        assert_rejected(&user, &[command, "test"], 2, &["`test`"]);
+        if command != "rerun" {
+            assert_rejected(&user, &[command, "test"], 2, &["`test`", &old, &new]);
+        }
     }
     user.stdout(&["cancel", "-u", "namer"]);
 }

@@ -163,11 +163,12 @@ class Machine(Client):
 
     def machines(self):
         """Returns the rows of `drigs cluster machines` by name; none while there is no leader."""
-        return {it["name"]: it for it in json.loads(self.drigs("cluster", "machines", "-o", "json", check=False).stdout or "[]")}
+        return {it["name"]: it for it in self.query("cluster", "machines")}
 
     def query(self, *args):
         """Returns the JSON output of a command, or `{}` while the cluster does not answer."""
-        return json.loads(self.drigs("-o", "json", *args, check=False).stdout or "{}")
+        printed = json.loads(self.drigs("-o", "json", *args, check=False).stdout or "{}")
+        return {} if isinstance(printed, dict) and printed.keys() == {"error"} else printed
 
     def wait_for_problem(self, kind, machine):
         def find():

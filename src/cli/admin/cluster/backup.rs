@@ -106,6 +106,7 @@ pub async fn backup(args: BackupArgs, session: &mut Session<'_>) -> Result<(), F
         None if to_stdout => {
             let download =
                 Download { api: session.api, offline: session.offline, target: None, state_only };
+            session.screen.document.begin_data();
             let incomplete = download.write(session.screen.out).await?;
             session.screen.out.flush()?;
             check_complete(incomplete)?;

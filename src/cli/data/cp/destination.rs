@@ -16,6 +16,7 @@ use drigs_client::blob::{
 pub struct Destination {
     output: Output,
     placement: Placement,
+    pub is_stdout: bool,
 }
 
 enum Output {
@@ -33,6 +34,7 @@ struct StreamSink<'a> {
     file_name: &'a Path,
     /// Whether the output is a tar archive; `None` until the first copied entry decides it.
     is_archive: Option<bool>,
+    entries: &'a AtomicU64,
 }
 
 /// Wraps a reader or the destination of a copy, and counts the bytes that pass through it.
@@ -52,10 +54,9 @@ impl Destination {
         let file = PathBuf::from(Path::new(source).file_name().unwrap_or_default());
         let directory = if source.ends_with("/.") { PathBuf::new() } else { file.clone() };
         let mut placement = Placement { parent: PathBuf::new(), directory, file };
+        let is_stdout = dest == Path::new("-") || dest == Path::new("/dev/stdout");
         let output = match fs::metadata(dest) {
-            _ if dest == Path::new("-") || dest == Path::new("/dev/stdout") => {
-                Output::Stream(io::stdout().as_fd().try_clone_to_owned()?.into())
-            }
+            _ if is_stdout => Output::Stream(io::stdout().as_fd().try_clone_to_owned()?.into()),
             Ok(existing) if existing.is_dir() => Output::Directory(blob::open_dir(dest)?),
             Ok(existing) if !existing.is_file() => {
                 Output::Stream(File::options().write(true).open(dest).map_err(failed)?)
@@ -77,19 +78,20 @@ impl Destination {
                 Output::Directory(blob::open_dir(parent)?)
             }
         };
-        Ok(Destination { output, placement })
+        Ok(Destination { output, placement, is_stdout })
     }
 
     pub fn is_stream(&self) -> bool {
         matches!(self.output, Output::Stream(_))
     }
 
-    /// Writes the job's files from `sources` to this destination, and adds the size of the extracted files to `bytes`. Blocks the
-    /// thread.
-    pub fn write(self, sources: Sources, bytes: &AtomicU64) -> blob::Result<Walked> {
+    /// Writes the job's files from `sources` to this destination, and adds to `count` the size of the extracted files, or the number
+    /// of files written to a stream. Blocks the thread.
+    pub fn write(self, sources: Sources, count: &AtomicU64) -> blob::Result<Walked> {
         match &self.output {
             Output::Directory(dir) => {
-                let mut sink = Counting { inner: Extractor::new(dir, Limits::default())?, bytes };
+                let mut sink =
+                    Counting { inner: Extractor::new(dir, Limits::default())?, bytes: count };
                 let report = sources.copy_to(&self.placement, &mut sink)?;
                 sink.inner.finish()?;
                 Ok(report)
@@ -97,7 +99,8 @@ impl Destination {
             Output::Stream(out) => {
                 let mut buffered = BufWriter::new(out);
                 let (archive, file_name) = (TarWriter::new(&mut buffered), &self.placement.file);
-                let mut sink = StreamSink { out, archive, file_name, is_archive: None };
+                let mut sink =
+                    StreamSink { out, archive, file_name, is_archive: None, entries: count };
                 let report = sources.copy_to(&self.placement, &mut sink)?;
                 if sink.is_archive != Some(false) {
                     sink.archive.finish()?;
@@ -110,6 +113,7 @@ impl Destination {
 
 impl Sink for StreamSink<'_> {
     fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> blob::Result<()> {
+        self.entries.fetch_add(1, Relaxed);
         let is_file = entry.path == self.file_name && entry.kind != Kind::Directory;
         if !*self.is_archive.get_or_insert(!is_file) {
             return blob::copy_contents(entry, contents, &mut |data| {

@@ -31,7 +31,7 @@ pub async fn show(
         async move { (task, number, output::open(api, request).await) }
     };
     let mut outputs = stream::iter(sources).map(open).buffered(CONCURRENCY).boxed();
-    let (mut waiting, mut missing) = (0, 0);
+    let (mut waiting, mut missing) = (0, None);
     while let Some((task, number, output)) = outputs.next().await {
         let label = match count {
             1 => format!("{:>width$}", task.index),
@@ -46,7 +46,7 @@ pub async fn show(
             Err(error) if error.kind == Some(ErrorKind::Conflict) => waiting += 1,
             Err(error) if error.kind.is_some() => {
                 screen.note(format!("({task}: {})", error.message));
-                missing += 1;
+                missing = Some(error);
             }
             Err(error) => return Err(error),
         }
@@ -56,8 +56,5 @@ pub async fn show(
             "(number of tasks without output because they have not started: {waiting})"
         ));
     }
-    match missing {
-        0 => Ok(()),
-        _ => Err(Failure::quiet(code::FAILED)),
-    }
+    missing.map_or(Ok(()), |last| Err(Failure { code: code::FAILED, ..last }.already_printed()))
 }

@@ -1,0 +1,117 @@
+//! `drigs dataset download`: copies a stored dataset to this machine.
+
+use std::{
+    fs,
+    io::Read,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use serde_json::json;
+use tokio::{sync::oneshot, time::timeout};
+
+use crate::context::signals::{Signals, killed_by};
+use crate::{Failure, Session, screen::progress, setup::whoami};
+use drigs_client::api::{SecretOwner, blob::Scope};
+use drigs_client::blob::{self, Download, Entry, Extractor, Limits, Sink, Tree};
+use drigs_core::model::{Bytes, Dataset, DatasetRef, DatasetSource};
+
+/// How long an interrupted download may take to remove its temporary files.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Extracts the contents of the directory `base` of a tree, and counts their bytes.
+struct Contents {
+    extractor: Extractor,
+    base: PathBuf,
+    bytes: Arc<AtomicU64>,
+}
+
+pub async fn run(
+    wanted: DatasetRef,
+    dir: Option<PathBuf>,
+    owner: SecretOwner,
+    session: &mut Session<'_>,
+) -> Result<(), Failure> {
+    let Dataset { id, source, .. } = find(&wanted, owner, session).await?;
+    let DatasetSource::Stored { tree, path } = &source else {
+        return Err(Failure::failed(format!(
+            "only workers have the files of dataset {id} ({source}); submit a job with `--dataset {wanted}=data` that copies them to its artifacts"
+        )));
+    };
+    let store = session.api.blobs().chunks(Scope::User(Some(id.owner.clone())));
+    let tree = Tree::open(&store, tree.root).await?;
+    let selection = tree.select(Path::new(path)).await?;
+    let base = selection.path.parent().filter(|_| selection.is_file).unwrap_or(&selection.path);
+
+    let dir = dir.unwrap_or_else(|| PathBuf::from(&id.name));
+    fs::create_dir_all(&dir).map_err(|error| Failure::cannot_write(&dir, error))?;
+    let mut signals = Signals::catch(&[libc::SIGINT, libc::SIGTERM])?;
+    let extractor = Extractor::new(&blob::open_dir(&dir)?, Limits::default())?;
+    let bytes = Arc::new(AtomicU64::new(0));
+    let contents = Contents { extractor, base: base.to_owned(), bytes: bytes.clone() };
+    let (extracting, has_ended) = oneshot::channel::<()>();
+    let download = tree.download(&selection.path, move |download| {
+        let _extracting = extracting;
+        contents.extract(download)
+    });
+    let (size, done) = (selection.range.end - selection.range.start, || bytes.load(Relaxed));
+    let download = progress::show(&mut session.screen, "downloading", Some(size), &done, download);
+    let result = tokio::select! {
+        result = download => result.map_err(Failure::from),
+        signal = signals.next() => Err(killed_by(signal)),
+    };
+    let _ = timeout(CLEANUP_TIMEOUT, has_ended).await;
+    result?;
+    let dir = dir.display().to_string();
+    session.screen.note(format!("downloaded dataset {id} ({}) to {dir}", Bytes(size)));
+    let dataset = id.to_string();
+    session.screen.report(
+        &json!({ "dataset": dataset, "done": "downloaded", "path": dir, "size_bytes": size }),
+    )
+}
+
+/// Returns the wanted version, or the newest that the user may use.
+async fn find(
+    wanted: &DatasetRef,
+    user: SecretOwner,
+    session: &Session<'_>,
+) -> Result<Dataset, Failure> {
+    let me =
+        if user.explicit { user.user.clone() } else { whoami::fetch(session).await?.job_owner };
+    let owner = wanted.owner.as_ref().unwrap_or(&me);
+    let all = session.api.datasets(user, session.consistency).await?.into_iter();
+    let versions = all.filter(|it| it.id.owner == *owner && it.id.name == wanted.name);
+    let versions =
+        versions.filter(|it| wanted.version.is_none_or(|number| number == it.id.version));
+    versions.max_by_key(|it| it.id.version).ok_or_else(|| {
+        Failure::not_found(match *owner == me {
+            true => format!("you have no dataset `{wanted}`; see `drigs dataset list`"),
+            false => format!(
+                "dataset `{wanted}` is private, or does not exist; {owner} can share a version with `drigs dataset create --shared`"
+            ),
+        })
+    })
+}
+
+impl Contents {
+    fn extract(mut self, download: Download) -> blob::Result<()> {
+        download.copy_to(&mut self)?;
+        self.extractor.finish()
+    }
+}
+
+impl Sink for Contents {
+    fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> blob::Result<()> {
+        let path = entry.path.strip_prefix(&self.base).unwrap_or(&entry.path);
+        if !path.as_os_str().is_empty() {
+            let entry = Entry { path: path.to_owned(), kind: entry.kind.clone() };
+            self.extractor.add(&entry, contents)?;
+            self.bytes.fetch_add(entry.size(), Relaxed);
+        }
+        Ok(())
+    }
+}
