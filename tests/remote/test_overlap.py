@@ -103,7 +103,7 @@ class Uploads(OverlapTest):
 
     def test_every_report_has_the_phases(self):
         job = self.submit("--name", "phases", "--setup", f"sleep 2; {until_exists('set-up')}", *sh("sleep 2"))
-        self.wait_for_explanation(job, "is in its setup")
+        self.wait_for_explanation(job, "is setting up the job's environment")
         self.worker.shell("touch /var/tmp/set-up")
         self.finish(job)
         total = self.cluster.json("inspect", job)["metrics"]["total"]

@@ -106,7 +106,7 @@ class Python(ClusterTest):
 
         self.cluster.drigs("settings", "set", "--private-jobs", "true")
         self.addCleanup(self.cluster.drigs, "settings", "set", "--private-jobs", "false")
-        owner, other = (drigs.Client(self.cluster.leader().url, it, ca=self.cluster.ca) for it in (self.token, self.cluster.token("fred")))
+        owner, other = (drigs.Client(self.url, it, ca=self.cluster.ca) for it in (self.token, self.cluster.token("fred")))
         asyncio.run(client.grant(job, "fred"))
         self.assertEqual((other.job(job).readers, other.curves(job, "loss")), (["fred"], [expected]))
         asyncio.run(client.revoke(job, "fred"))

@@ -2,9 +2,10 @@
 
 use clap::Args;
 
+use crate::job::lookup::JobArg;
 use crate::job::submit::{self, Prepared, SendArgs};
 use crate::{Failure, Session};
-use drigs_client::api::{ApiError, BlobFilter, ErrorKind, TargetRef};
+use drigs_client::api::{ApiError, BlobFilter, ErrorKind};
 use drigs_client::spec::{Checkpoints, Rerun, SpecFlags};
 use drigs_core::model::{
     BlobKind,
@@ -14,9 +15,9 @@ use drigs_core::model::{
 #[derive(Args, Clone, Debug)]
 #[command(override_usage = "drigs rerun [OPTIONS] JOB [-- COMMAND [ARG]…]", after_help = EXAMPLES)]
 pub struct RerunArgs {
-    /// A job, or one task of an array or sweep, such as 12.3
+    /// A job by ID or name, or one task of an array or sweep, such as 12.3
     #[arg(value_name = "JOB")]
-    target: TargetRef,
+    target: JobArg,
     /// Command to run instead of the original
     #[arg(value_name = "COMMAND", last = true)]
     words: Vec<String>,
@@ -41,11 +42,12 @@ The new job has the uploaded files, package versions, dataset versions and setti
 but not its dependencies, begin time or hold.";
 
 pub async fn run(mut args: RerunArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let (api, job) = (session.api, args.target.job());
+    let target = args.target.resolve(session).await?;
+    let (api, job) = (session.api, target.job());
     let original = api.job(job, session.consistency).await?;
-    let mut changes = submit::read_flags(&args.spec, api).await?;
+    let mut changes = submit::read_named_flags(&args.spec, session).await?;
     changes.command = Some(args.words).filter(|words| !words.is_empty());
-    let rerun = Rerun { original: &original.spec, task: args.target.index() };
+    let rerun = Rerun { original: &original.spec, task: target.index() };
     let mut warnings = args.spec.warnings();
     let checkpoints = Checkpoints::list(api, job, rerun, session.consistency).await?;
     let separated = rerun.separate_checkpoints(&mut changes, args.send.fix_key());

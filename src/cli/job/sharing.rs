@@ -3,7 +3,7 @@
 use clap::Args;
 use serde_json::json;
 
-use crate::job::lookup::JobArg;
+use crate::job::lookup::{Among, JobArg};
 use crate::{Failure, Session};
 use drigs_core::model::{JobId, Readers, UserName};
 
@@ -35,7 +35,7 @@ Examples:
   drigs revoke 12                revokes the access of all readers";
 
 pub async fn run(args: ReadersArgs, allow: bool, session: &mut Session<'_>) -> Result<(), Failure> {
-    let (api, job) = (session.api, args.job.resolve(session).await?);
+    let (api, job) = (session.api, args.job.resolve_unique(Among::All, session).await?);
     let everyone = args.everyone.then(|| Readers::EVERYONE.to_owned());
     let mut names = Vec::from_iter(args.users.into_iter().chain(everyone).map(UserName::new));
     if !allow {

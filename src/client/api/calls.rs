@@ -13,6 +13,7 @@ use super::error::{ApiError, ErrorKind, Position};
 use super::metrics::{JobUsageFilter, JobUsageReport, MetricsFilter, MetricsReport};
 use super::notify::{DestinationView, printable_name};
 use super::records::{RecordFilter, RecordPage};
+use super::results::{CurveFilter, TaskCurves};
 use super::secret::{SecretOwner, SecretValue, SecretView};
 use super::stream::{Duplex, StreamRequest};
 use super::update::{UpdateRequest, Updated};
@@ -224,6 +225,14 @@ declare_calls! {
         CallInfo::write(JobAction::Cancel.description(), format!("{} jobs of {owner}", jobs.len()))
     }
 
+    /// Grants a user read access to a job, or revokes it. The name `*` stands for everyone.
+    #[doc(hidden)]
+    Unary SetReader for User: fn set_reader(job: JobId, reader: UserName, allow: bool) -> () {
+        let action = if *allow { "grant access to jobs" } else { "revoke access to jobs" };
+        let write = CallInfo::write(action, format!("{job} for {reader}"));
+        CallInfo { owned_job: Some(*job), read_barrier: true, ..write }
+    }
+
     /// Deletes everything that a user without unfinished jobs owns.
     Unary RemoveUser for Admin: fn remove_user(user: UserName) -> () {
         CallInfo::write("remove users", user)
@@ -237,6 +246,11 @@ declare_calls! {
     /// Returns the peak memory, CPU time, peak VRAM and GPU utilization of a job's attempts.
     Unary GetMetrics for Viewer: fn metrics(filter: MetricsFilter, consistency: Consistency) -> MetricsReport {
         CallInfo::read("read job metrics", consistency)
+    }
+
+    /// Returns the curves that the lines in the results files of some tasks form.
+    Slow GetCurves for Viewer: fn curves(filter: CurveFilter) -> Vec<TaskCurves> {
+        CallInfo::read("read curves", &Consistency::Linearizable)
     }
 
     Unary GetJobUsage for Viewer: fn job_usage(filter: JobUsageFilter, consistency: Consistency) -> JobUsageReport {

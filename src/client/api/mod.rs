@@ -27,6 +27,8 @@ pub mod notify;
 pub mod offline;
 pub mod output;
 pub mod records;
+pub mod results;
+pub mod search;
 pub mod secret;
 pub mod services;
 pub mod stamps;

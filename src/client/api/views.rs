@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::error::Position;
 use drigs_core::model::{
     AttemptId, BlobKey, BlobRef, Bytes, Capabilities, ComputeCapability, ForeignProgram, Grant,
-    Isolation, JobId, JobSpec, MilliCpus, Queue, Results, TaskState, Timestamp, TokenName, Usage,
-    UsageBy, UserName, WaitReason, is_default,
+    Isolation, JobId, JobSpec, MilliCpus, Queue, Readers, Results, TaskState, Timestamp, TokenName,
+    Usage, UsageBy, UserName, WaitReason, is_default,
 };
 
 /// A summary of a job.
@@ -45,6 +45,18 @@ pub struct JobView {
     /// Whether the job is a service that waits for a request before it starts.
     #[serde(default, skip_serializing_if = "is_default")]
     pub asleep: bool,
+    /// The first [`JobView::MAX_COMMAND_BYTES`] of the command. `None` if the job is private.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub command: Option<String>,
+    /// The name of the directory from which the job was submitted. `None` if there is none, or the job is private.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
+    /// The users whom the owner has granted read access; see [`Readers`].
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub readers: Vec<UserName>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +72,16 @@ pub struct TaskCountsView {
 }
 
 impl JobView {
+    /// With this, the largest page of jobs fits in one message.
+    #[doc(hidden)]
+    pub const MAX_COMMAND_BYTES: usize = 512;
+
+    /// Whether `user` is the job's owner or one of its [`Readers`].
+    #[doc(hidden)]
+    pub fn is_readable_by(&self, user: &UserName) -> bool {
+        self.user == *user || Readers::includes(&self.readers, user)
+    }
+
     /// Returns the code that users see as the reason why the job is waiting. Released clients reject a new [`WaitReason`], so
     /// `ASLEEP` is none.
     #[doc(hidden)]
@@ -126,7 +148,7 @@ pub struct TaskView {
     /// The task's values of a sweep's parameters.
     #[serde(default, skip_serializing_if = "is_default")]
     pub parameters: BTreeMap<String, String>,
-    /// What the task's last attempt wrote to `$DRIGS_RESULTS_FILE`, once the task has finished.
+    /// What the task's last attempt wrote to `$DRIGS_RESULTS_FILE`. While the task runs, this has its latest values.
     #[serde(default, skip_serializing_if = "is_default")]
     pub results: Option<Results>,
     /// What a running task is doing: `setup`, `command` or `upload`.
@@ -135,6 +157,13 @@ pub struct TaskView {
     /// When the command of a running task with a time limit has ended at the latest, including its grace period.
     #[serde(default, skip_serializing_if = "is_default")]
     pub latest_end: Option<Timestamp>,
+}
+
+impl TaskView {
+    /// Returns those of the task's results that are finite numbers.
+    pub fn numbers(&self) -> super::results::Numbers {
+        super::results::numbers(self.results.iter().flat_map(|it| &it.values))
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -212,6 +212,9 @@ pub fn job() -> JobView {
         time_limit_ms: Some(4),
         warnings: Vec::new(),
         asleep: false,
+        command: None,
+        project: None,
+        readers: Vec::new(),
     }
 }
 
@@ -219,7 +222,7 @@ pub fn page() -> JobPage {
     JobPage { jobs: vec![job(), job()], next: Some(JobId(12)) }
 }
 
-fn task() -> TaskView {
+pub fn task() -> TaskView {
     TaskView {
         stage: None,
         latest_end: None,

@@ -28,11 +28,13 @@ impl Draft {
         self.merge(base)
     }
 
-    /// Like [`over`](Self::over), and either way of giving the number of GPUs also overrides the other.
+    /// Like [`over`](Self::over), and either way of giving the number of GPUs also overrides the other. Artifacts that replace
+    /// optional ones are required.
     #[doc(hidden)]
     pub fn over_defaults(self, mut base: Draft) -> Draft {
         base.gpus.take_if(|_| self.gpus_per_node.is_some());
         base.gpus_per_node.take_if(|_| self.gpus.is_some());
+        base.remote.optional_artifacts.take_if(|_| !self.remote.artifacts.is_empty());
         self.over(base)
     }
 

@@ -375,7 +375,12 @@ job_fields! {
             .list_key("artifacts", Kind::TextList, remote::relative_path)
             .write_some(|spec| remote::text_list(&spec.remote().artifacts))
             .apply(|spec, path| spec.remote_mut().artifacts.push(path));
-        /// Wait for one of your jobs and download its artifacts, by default into inputs/JOB (repeatable).
+        /// Whether the job succeeds although a path in `artifacts` does not exist. A default of `[tool.drigs]` sets it.
+        optional_artifacts: Option<bool> => named("optional_artifacts")
+            .node_key("optional_artifacts", Kind::Bool, Node::boolean)
+            .write_some(|spec| spec.remote().optional_artifacts.then_some(json!(true)))
+            .apply(|spec, is_optional| spec.remote.iter_mut().for_each(|it| it.optional_artifacts = is_optional));
+        /// Wait for a job and download its artifacts, by default into inputs/JOB (repeatable).
         inputs: Vec<Input> => repeated_flag(DATA, "--input JOB[:PATH][=DIR]", remote::input)
             .list_key("inputs", Kind::TextList, remote::input)
             .write_some(|spec| remote::text_list(&spec.remote().inputs))

@@ -14,7 +14,7 @@ use drigs_client::api::{
     Submitted,
 };
 use drigs_core::model::{
-    Role, Sort as _, Timestamp, TokenName, UserName, submit_context, text::shorten,
+    Readers, Role, Sort as _, Timestamp, TokenName, UserName, submit_context, text::shorten,
 };
 
 /// An authenticated client.
@@ -137,12 +137,18 @@ impl Access {
     async fn authorize_call(&self, call: &mut Call, info: &CallInfo) -> Result<(), ApiError> {
         self.caller.require(info.role, info.action)?;
         if let (Some(id), Some(user)) = (info.owned_job, self.caller.restricted_to()) {
-            let owner = self.api.job(id, Consistency::Linearizable).await?.job.user;
-            if owner != *user {
-                let (needed, action) = (Role::Admin, info.action);
-                return denied(format!(
-                    "job {id} belongs to {owner}: the role {needed} is required to {action} of other users"
-                ));
+            let job = self.api.job(id, Consistency::Linearizable).await?.job;
+            let (owner, needed, action) = (&job.user, Role::Admin, info.action);
+            let refusal = format!(
+                "job {id} belongs to {owner}: the role {needed} is required to {action} of other users"
+            );
+            match call {
+                Call::ListBlobs { .. } if job.is_readable_by(user) => {}
+                Call::ListBlobs { .. } => {
+                    return denied(format!("{refusal}. {}", privacy::remedy(&job, user)));
+                }
+                _ if owner == user => {}
+                _ => return denied(refusal),
             }
         }
         match (call, self.caller.user()) {
@@ -212,6 +218,10 @@ impl Access {
                 let uses = detail.spec.project.iter_mut().flat_map(|it| &mut it.datasets);
                 // The command of a private dataset can contain a signed URL.
                 uses.for_each(|it| drop(it.resolved.take_if(|dataset| !dataset.shared)));
+            }
+            Reply::ListBlobs(page) => {
+                page.blobs
+                    .retain(|it| it.blob.owner == *user || Readers::KINDS.contains(&it.key.kind));
             }
             Reply::GetEvents(page) => {
                 page.events.retain(|event| !matches!(&*event.event, "ASKED" | "DENIED" | "TOKEN"));

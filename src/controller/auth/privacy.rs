@@ -1,12 +1,13 @@
-//! Enforces the `private_jobs` setting, under which only a job's owner and admins see its environment, command and output.
+//! Enforces the `private_jobs` setting, under which only a job's owner and admins see its environment, command and output. The
+//! job's [`Readers`](drigs_core::model::Readers) see all of that but the environment.
 //!
 //! Failure messages and warnings are hidden too, because they can quote the output or the environment.
 
 use drigs_client::api::{
     Api, ApiError, Call, Consistency, EndingView, ErrorKind, JobDetail, JobPage, JobView, Reply,
-    TaskView, WaitAnswer,
+    TaskView, WaitAnswer, results::PRIVATE,
 };
-use drigs_core::model::{Explanation, TaskState, UserName, WaitReason};
+use drigs_core::model::{Explanation, Results, TaskState, UserName, WaitReason};
 
 /// The start of the line that shows a job's warning in an [`Explanation`].
 pub(crate) const WARNING_PREFIX: &str = "warning: ";
@@ -20,6 +21,7 @@ pub(crate) async fn dispatch(
     // The replies to these calls do not name the job's owner, so it must be looked up.
     let lookup = match &call {
         Call::ReadLog { request } => Some((request.task.job, Consistency::Linearizable)),
+        Call::GetCurves { filter } => Some((filter.job, Consistency::Linearizable)),
         Call::ListTasks { filter, consistency } => Some((filter.job, *consistency)),
         Call::Explain { target, consistency } => Some((target.job(), *consistency)),
         Call::GetJob { .. }
@@ -33,15 +35,29 @@ pub(crate) async fn dispatch(
         return api.dispatch(call).await;
     }
     if let Some((id, consistency)) = lookup {
-        let owner = api.job(id, consistency).await?.job.user;
-        if owner == *user {
+        let job = api.job(id, consistency).await?.job;
+        let owner = &job.user;
+        if job.is_readable_by(user) {
             return api.dispatch(call).await;
         }
         if matches!(call, Call::ReadLog { .. }) {
             let message = format!(
-                "job {id} belongs to {owner}, and this cluster shows output only to a job's owner and to admins"
+                "job {id} belongs to {owner}, and this cluster shows output only to a job's owner and to admins. {}",
+                remedy(&job, user)
             );
             return Err(ApiError::new(ErrorKind::Denied, message));
+        }
+        let notice = format!("{PRIVATE}: job {id} belongs to {owner}. {}", remedy(&job, user));
+        if matches!(call, Call::GetCurves { .. }) {
+            return Err(ApiError::new(ErrorKind::Denied, notice));
+        }
+        if let Call::ListTasks { filter, consistency } = call {
+            let mut page = api.tasks(filter, consistency).await?;
+            for task in &mut page.tasks {
+                redact_task(task);
+                task.results = Some(Results { error: Some(notice.clone()), ..Results::default() });
+            }
+            return Ok(Reply::ListTasks(page));
         }
     }
     let mut reply = api.dispatch(call).await?;
@@ -49,11 +65,17 @@ pub(crate) async fn dispatch(
     Ok(reply)
 }
 
+/// Tells `user` how to get read access to `job`.
+pub(crate) fn remedy(job: &JobView, user: &UserName) -> String {
+    format!("It is private until {} runs `drigs grant {} {user}`", job.user, job.job_id)
+}
+
 fn redact(reply: &mut Reply, user: &UserName) {
     match reply {
-        Reply::GetJob(detail) if detail.job.user != *user => redact_job(detail),
+        Reply::GetJob(detail) if !detail.job.is_readable_by(user) => redact_job(detail),
+        Reply::GetJob(detail) if detail.job.user != *user => detail.spec.redact_for_reader(),
         Reply::ListJobs(JobPage { jobs, .. }) | Reply::Wait(WaitAnswer { jobs, .. }) => {
-            let foreign = jobs.iter_mut().filter(|job| job.user != *user);
+            let foreign = jobs.iter_mut().filter(|job| !job.is_readable_by(user));
             foreign.for_each(redact_summary);
         }
         Reply::ListRecords(page) => {
@@ -63,7 +85,6 @@ fn redact(reply: &mut Reply, user: &UserName) {
                 job.spec.working_dir = None;
             }
         }
-        Reply::ListTasks(page) => page.tasks.iter_mut().for_each(redact_task),
         Reply::Explain(explanation) => redact_explanation(explanation),
         Reply::GetEvents(page) => {
             let foreign = page.events.iter_mut().filter(|event| event.user.as_ref() != Some(user));
@@ -91,6 +112,7 @@ fn redact_task(task: &mut TaskView) {
 fn redact_summary(job: &mut JobView) {
     redact_outcome(&mut job.ended);
     job.warnings.clear();
+    (job.command, job.project, job.readers) = (None, None, Vec::new());
 }
 
 fn redact_outcome(outcome: &mut Option<EndingView>) {

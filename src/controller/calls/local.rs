@@ -30,7 +30,7 @@ use crate::{
     gateway::registry::Registry,
     history::{events::EventFeed, history_file::HistoryFile, usage, utilization},
     leadership::{leader::SharedPlanner, time},
-    logs::output::OutputReader,
+    logs::{curves, output::OutputReader},
     machines::Autopilot,
     monitoring::{problems, resource_problems},
     notify::Notifications,
@@ -134,6 +134,10 @@ impl LocalApi {
             Call::CancelJobs { owner, jobs, by } => {
                 Reply::CancelJobs(Box::pin(changes.cancel_jobs(owner, jobs, by)).await?)
             }
+            Call::SetReader { job, reader, allow } => {
+                let owner = Box::pin(jobs.describe(job)).await?.job.user;
+                Reply::SetReader(Box::pin(changes.set_reader(job, owner, reader, allow)).await?)
+            }
             Call::RemoveUser { user } => {
                 Reply::RemoveUser(Box::pin(changes.remove_user(user)).await?)
             }
@@ -199,6 +203,9 @@ impl LocalApi {
             }
             Call::GetMetrics { filter, .. } => {
                 Reply::GetMetrics(Box::pin(sessions.metrics.of_job(replica, filter)).await?)
+            }
+            Call::GetCurves { filter } => {
+                Reply::GetCurves(Box::pin(curves::read(output, filter)).await?)
             }
             Call::GetJobUsage { filter, .. } => {
                 Reply::GetJobUsage(Box::pin(sessions.metrics.by_job(replica, filter)).await?)

@@ -206,7 +206,11 @@ impl SharedHandler for Forwarder {
     fn handle_shared(self: Arc<Self>, call: Call) -> Answer<Reply> {
         let (this, info) = (self, call.info());
         match info.routing {
-            Routing::Local => this.local.handle(call),
+            Routing::Local if info.is_write() => this.local.handle(call),
+            // An HTTP request can read before it writes, and its key belongs to that write.
+            Routing::Local => {
+                Box::pin(write_key::scope(None, async move { this.local.handle(call).await }))
+            }
             Routing::Leader => Box::pin(async move { this.forward(&call, &info).await }),
             Routing::PreferLeader => Box::pin(async move {
                 if this.raft.living_leader().await.is_some() {
@@ -215,7 +219,7 @@ impl SharedHandler for Forwarder {
                         result => return result,
                     }
                 }
-                this.local.handle(call).await
+                write_key::scope(None, async { this.local.handle(call).await }).await
             }),
         }
     }

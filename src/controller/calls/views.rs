@@ -14,9 +14,10 @@ use drigs_client::api::{
     WorkerView,
 };
 use drigs_core::model::{
-    Attempt, Bytes, Collect as _, Deadline, Ending, Gpu, GpuHealth, GpuUsage, Job, JobId, Link,
-    Millis, Mode, Task, TaskId, TaskState, TaskStatus, Timestamp, Token, TokenName, VramGuard,
-    Worker, WorkerId,
+    Attempt, Bytes, Collect as _, Deadline, Ending, Gpu, GpuHealth, GpuUsage, Job, JobId, JobSpec,
+    Link, Millis, Mode, Task, TaskId, TaskState, TaskStatus, Timestamp, Token, TokenName,
+    VramGuard, Worker, WorkerId,
+    submit_context::{SUBMIT_DIR, display_command},
 };
 use drigs_core::scheduler::{MeasuredVram, Reasons, View};
 use drigs_core::state::{State, TaskCounts};
@@ -111,7 +112,41 @@ fn job_row(id: JobId, job: &Job, counts: TaskCounts) -> JobView {
         time_limit_ms: spec.time_limit.map(|limit| limit.0),
         warnings: job.warning.iter().map(ToString::to_string).collect(),
         asleep: job.is_fully_asleep() && job.hold.is_none(),
+        command: Some(command(spec)),
+        project: spec.env.get(SUBMIT_DIR).and_then(|it| project(it)),
+        readers: Vec::new(),
     }
+}
+
+/// Returns the start of the job's command, on one line.
+fn command(spec: &JobSpec) -> String {
+    let limit = JobView::MAX_COMMAND_BYTES;
+    let words = match drigs_client::spec::shell_entrypoint(&spec.command) {
+        Some((script, args)) => {
+            [script].into_iter().chain(args.iter().map(String::as_str)).collect()
+        }
+        None => display_command(spec),
+    };
+    let mut text = String::new();
+    let pieces = words.iter().flat_map(|it| it.split_whitespace());
+    for c in pieces.flat_map(|it| " ".chars().chain(it.chars())).skip(1) {
+        if text.len() + c.len_utf8() > limit {
+            return text + "…";
+        }
+        text.push(c);
+    }
+    text
+}
+
+fn project(submit_dir: &str) -> Option<String> {
+    const MAX_CHARS: usize = 64;
+    Some(std::path::Path::new(submit_dir).file_name()?.to_str()?.chars().take(MAX_CHARS).collect())
+}
+
+/// Adds the job's readers, which are not in its record.
+pub fn add_readers(state: &State, job: &mut JobView) {
+    job.readers
+        .extend(state.counters.readers.get(&job.job_id).iter().flat_map(|it| it.users.clone()));
 }
 
 pub fn task_counts(counts: TaskCounts) -> TaskCountsView {

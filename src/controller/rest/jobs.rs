@@ -20,7 +20,7 @@ use super::{
 };
 use drigs_client::api::{
     ActRequest, Api, ApiError, Consistency, ErrorKind, GpuView, JobAction, JobDetail, JobFilter,
-    JobView, TargetRef, TaskFilter, json,
+    JobView, TargetRef, TaskFilter, json, search,
 };
 use drigs_core::model::{Explanation, JobId, StateSet, TaskState};
 
@@ -37,6 +37,9 @@ pub(super) struct ListQuery {
     queue: Option<String>,
     /// Return only jobs whose name contains this text.
     name: Option<String>,
+    /// Return only jobs whose name, command or project has each of these words, in any case. One request searches about 100,000
+    /// jobs, so a page that has a next one can be short or empty.
+    search: Option<String>,
     /// Omit the jobs that finished before this time: a duration ago (`7d`), a date or a time.
     since: Option<String>,
     /// Omit finished jobs.
@@ -84,7 +87,8 @@ pub(super) async fn list(
         before: query.cursor.as_deref().map(cursor).transpose()?,
         since: since.filter(|_| !query.active),
     };
-    let page = api.jobs(filter, Consistency::Linearizable).await?;
+    let page =
+        search::jobs(&*api, filter, query.search.as_deref(), Consistency::Linearizable).await?;
     let jobs = match query.spec.unwrap_or(true) {
         true => with_details(&api, page.jobs).await?,
         false => page.jobs.into_iter().map(Job::from).collect(),
@@ -107,6 +111,7 @@ impl ListQuery {
             ("user", self.user.clone()),
             ("queue", self.queue.clone()),
             ("name", self.name.clone()),
+            ("search", self.search.clone()),
             ("since", self.since.clone()),
             flag("active", self.active),
             ("limit", self.limit.map(|limit| limit.to_string())),

@@ -3,6 +3,7 @@
 
 mod artifacts;
 mod cluster;
+mod curves;
 mod dashboard;
 mod datasets;
 mod destinations;
@@ -23,6 +24,7 @@ mod project;
 mod responses;
 mod secrets;
 mod services;
+mod sharing;
 mod state;
 mod submission;
 mod update;
@@ -121,6 +123,7 @@ fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
         .routes(routes!(jobs::list, submission::submit))
         .routes(routes!(jobs::show, update::change))
         .routes(routes!(jobs::tasks))
+        .routes(routes!(curves::curves))
         .routes(routes!(metrics::metrics))
         .routes(routes!(jobs::explain))
         .routes(routes!(jobs::diagnose))
@@ -130,6 +133,7 @@ fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
         .routes(routes!(jobs::release))
         .routes(routes!(jobs::requeue))
         .routes(routes!(submission::rerun))
+        .routes(routes!(sharing::grant, sharing::revoke))
         .routes(routes!(submission::submit_batch))
         .routes(routes!(logs::read))
         .routes(routes!(files::upload))

@@ -59,6 +59,16 @@ pub struct Job {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub warnings: Vec<String>,
+    /// The first 512 bytes of the command. Absent if the job is private.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub command: Option<String>,
+    /// The name of the directory from which the job was submitted. Absent if there is none, or the job is private.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
+    /// The users whom the owner has granted read access; `*` is everyone. Absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub readers: Vec<String>,
 }
 
 /// A job with its dependencies and the start of its task list.
@@ -133,9 +143,12 @@ pub struct Task {
     pub ended: Option<Ended>,
     /// The task's values of a sweep's parameters.
     pub parameters: std::collections::BTreeMap<String, String>,
-    /// The values that the finished task wrote to `$DRIGS_RESULTS_FILE`, as text.
+    /// The values that the task last wrote to `$DRIGS_RESULTS_FILE`, as text.
     pub results: std::collections::BTreeMap<String, String>,
-    /// Why the task's results file was rejected.
+    /// Those of `results` that are finite numbers.
+    #[schema(value_type = std::collections::BTreeMap<String, f64>)]
+    pub numbers: drigs_client::api::results::Numbers,
+    /// Why some or all results are missing, for example because they are private.
     pub results_error: Option<String>,
     /// What a running task is doing: `setup`, `command` or `upload`.
     pub stage: Option<String>,
@@ -257,6 +270,9 @@ impl From<JobView> for Job {
             allocation: None,
             error_message,
             warnings: view.warnings,
+            command: view.command,
+            project: view.project,
+            readers: view.readers.iter().map(ToString::to_string).collect(),
         }
     }
 }
@@ -342,7 +358,7 @@ impl Ended {
 
 impl From<TaskView> for Task {
     fn from(task: TaskView) -> Task {
-        let results = task.results.unwrap_or_default();
+        let (numbers, results) = (task.numbers(), task.results.unwrap_or_default());
         Task {
             task_id: task.task_id,
             index: task.index,
@@ -358,6 +374,7 @@ impl From<TaskView> for Task {
             ended: task.ended.map(Ended::from),
             parameters: task.parameters,
             results: results.values,
+            numbers,
             results_error: results.error,
             stage: task.stage,
             latest_end: task.latest_end.map(timestamp),

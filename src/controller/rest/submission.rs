@@ -173,11 +173,19 @@ pub(super) async fn submit_batch(
     Ok(Json(BatchOutcomes { jobs: outcomes.collect() }))
 }
 
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct RerunQuery {
+    /// Continue from the original's checkpoint, artifacts and results.
+    #[serde(default)]
+    resume: bool,
+}
+
 /// Submit one of your jobs again, or one of its tasks, with the same files, versions and settings.
 ///
 /// The body is a job file with the settings to change; `{}` changes nothing.
 #[utoipa::path(post, path = "/v1/jobs/{id}/rerun", tag = "jobs",
-    params(("id" = String, Path, description = "Job or task ID, such as 12 or 12.3"), SubmitQuery,
+    params(("id" = String, Path, description = "Job or task ID, such as 12 or 12.3"), SubmitQuery, RerunQuery,
         ("Idempotency-Key" = Option<String>, Header, description = "As for a submission")),
     request_body(content((Object = "application/json"), (String = "application/yaml"))),
     responses((status = 201, body = Accepted), (status = 200, body = Accepted, description = "A dry run"), Problem))]
@@ -186,6 +194,7 @@ pub(super) async fn rerun(
     Caller(api): Caller,
     Target(target): Target,
     Params(mut query): Params<SubmitQuery>,
+    Params(RerunQuery { resume }): Params<RerunQuery>,
     headers: HeaderMap,
     body: Payload,
 ) -> Result<(StatusCode, Json<Accepted>), Problem> {
@@ -195,7 +204,10 @@ pub(super) async fn rerun(
     let rerun = spec::Rerun { original: &original.spec, task: target.index() };
     query.user.get_or_insert_with(|| original.job.user.to_string());
     let has_new_files = changes.remote.files.is_some();
-    let mut warnings = Vec::from_iter(rerun.separate_checkpoints(&mut changes, key(&headers)?));
+    let stored =
+        spec::Checkpoints::list(&*api, target.job(), rerun, Consistency::Linearizable).await?;
+    let separated = rerun.separate_checkpoints(&mut changes, key(&headers)?);
+    let mut warnings = Vec::from_iter(stored.unused().or(separated).filter(|_| !resume));
     let mut draft = rerun.draft(changes).map_err(invalid)?;
     if has_new_files {
         let (completed, warning) =
@@ -205,6 +217,9 @@ pub(super) async fn rerun(
     }
     let mut spec = draft.finish(&context()).map_err(invalid)?;
     rerun.complete(&mut spec).map_err(invalid)?;
+    if resume {
+        warnings.extend(stored.resume(rerun, &mut spec)?);
+    }
     if let Some(path) = rerun.script_path(&spec)
         && (has_new_files || !spec.has_files())
     {

@@ -19,7 +19,8 @@ class FixedRun(ClusterTest):
         script.write_text(SOURCE.replace("BUG = None", "BUG = 45"))
         flags = ["--checkpoint-sync", "--files", "train.py", "--artifacts", "weights.json", "-e", "OMP_NUM_THREADS=1"]
         crashed = cluster.submit(*flags, *first, "--", *command)
-        self.assertIn("the planted bug", cluster.drigs("wait", crashed, check=False, timeout=TIMEOUT).stdout)
+        cluster.error("wait", crashed, timeout=TIMEOUT)
+        self.assertIn("the planted bug", cluster.drigs("explain", crashed).stdout)
 
         script.write_text(SOURCE)
         fixed = cluster.json("rerun", crashed, "--resume", "--files", "train.py", *second)["job_id"]

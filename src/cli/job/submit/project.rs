@@ -18,6 +18,7 @@ pub fn with_defaults(draft: Draft, directory: &str) -> Result<Draft, InputError>
         defaults.project.enabled = None;
     }
     defaults.project.enabled.get_or_insert(true);
+    defaults.remote.optional_artifacts = (!defaults.remote.artifacts.is_empty()).then_some(true);
     defaults.places.entry("project").or_insert(span);
     Ok(draft.over_defaults(defaults))
 }

@@ -31,7 +31,8 @@ pub(crate) const COPYING: &str = "stored job data is still being copied";
 pub enum Scope {
     /// The caller's own chunks. An admin may name another user; for other callers the name is ignored.
     User(Option<UserName>),
-    /// Read-only access to the data of the user who owns this job. The caller must be that user or an admin.
+    /// Read-only access to the data of the user who owns this job. The caller must be that user or an admin. A
+    /// reader of the job gets only the chunks of that job.
     Job(JobId),
     /// A worker's access to the data of the user whose job it runs. `attempt` must be assigned to `worker`.
     Attempt { worker: Uuid, attempt: AttemptId },

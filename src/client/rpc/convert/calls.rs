@@ -9,6 +9,7 @@ use prost::Message;
 use super::checks::{Checked, is_set, valid_name, valid_weight, within};
 use super::wire::{Malformed, Wire, invalid};
 use crate::api::records::{JobRecord, RecordFilter, RecordPage, TaskRecord, TaskStart};
+use crate::api::results::Numbers;
 use crate::api::services::{AttemptTraffic, JobTraffic, ServiceList, ServiceView, TrafficReport};
 use crate::api::{
     ActRequest, Acted, ApiError, BlobFilter, BlobPage, BlobView, Call, ClusterView, Consistency,
@@ -124,9 +125,11 @@ bind! {
     CreateDataset(owner, dataset): CreateDatasetRequest -> one Dataset;
     DeleteDataset(owner, name, version): DeleteDatasetRequest -> one Nothing;
     CancelJobs(owner, jobs, by): CancelJobsRequest -> one JobIds;
+    SetReader(job, reader, allow): SetReaderRequest -> one Nothing;
     RemoveUser(user): UserRequest -> one Nothing;
     FindAccounts(user): UserRequest -> one AccountWorkers;
     GetMetrics(filter, consistency): MetricsRequest -> one MetricsReport;
+    GetCurves(filter): CurvesRequest -> one TaskCurvesList;
     GetJobUsage(filter, consistency): JobUsageRequest -> one JobUsageReport;
     GetShares(consistency): ListRequest -> one Standings;
     ListDestinations(consistency): ListRequest -> one DestinationList;
@@ -228,7 +231,7 @@ message!(JobFilter + Consistency <=> ListJobsRequest {
 message!(JobPage <=> JobPage { jobs, next });
 message!(JobView <=> JobView in "job." {
     job_id, name, user, queue, status, reason, priority, tasks, nodes, is_array, workers, ended,
-    time_limit_ms, warnings, asleep,
+    time_limit_ms, warnings, asleep, command, project, readers,
     submitted_at: submitted_at_ms,
     started_at: started_at_ms,
     completed_at: completed_at_ms,
@@ -266,13 +269,19 @@ message!(TaskFilter + Consistency <=> ListTasksRequest {
     limit where page_size,
 } + stale);
 message!(TaskPage <=> TaskPage { tasks, next });
-message!(TaskView <=> TaskView {
+convert!(
+    TaskView,
+    proto::TaskView,
+    |task| (task.clone(), task.numbers()).to_proto(),
+    |task, field| <(TaskView, Numbers)>::from_proto(task, field).map(|(task, _)| task)
+);
+message!(TaskView + Numbers <=> TaskView {
     task_id, index, status, attempt, failures, worker_names, gpus, stopping, ended, parameters, results, stage,
     latest_end: latest_end_ms,
     placed_at: placed_at_ms,
     started_at: started_at_ms,
     ended_at: ended_at_ms,
-});
+} + numbers);
 message!(RecordFilter + Consistency <=> ListRecordsRequest {
     ids where job_ids,
     user, own, name, archived, from, estimates, brief,
@@ -327,6 +336,7 @@ convert!(
     })
 );
 message!((UserName, Vec<JobId>, UserName) <=> CancelJobsRequest { owner, jobs where some_job_ids, by });
+message!((JobId, UserName, bool) <=> SetReaderRequest { job, reader, allow });
 wrapper!(UserName => UserRequest.user);
 wrapper!(Vec<String> => AccountWorkers.names);
 wrapper!(Vec<JobId> => JobIds.jobs);

@@ -93,6 +93,7 @@ oneof!(Command <=> command::Kind {
     ChangeDatasets(change),
     ChangeLab(change),
     RemoveUser { user },
+    SetReader { job, owner, reader, allow },
     EndDataWait { job },
     SetAsleep { job, tasks, asleep },
     StopAsleep { attempt },

@@ -36,7 +36,7 @@ fn every_command_has_a_sample() {
     let mut kinds = named;
     kinds.sort_unstable();
     kinds.dedup();
-    assert_eq!(kinds.len(), 54, "a new command needs a sample, and a golden file");
+    assert_eq!(kinds.len(), 55, "a new command needs a sample, and a golden file");
 }
 
 /// Also brings every field of a job spec into the recorded logs of `tests/releases`.
@@ -117,6 +117,7 @@ fn name_of(command: &Command) -> &'static str {
         Command::RequeueInStates { .. } => "requeue_in_states",
         Command::ChangeDatasets(_) => "change_datasets",
         Command::ChangeLab(_) => "change_lab",
+        Command::SetReader { .. } => "set_reader",
         Command::RemoveUser { .. } => "remove_user",
         Command::EndDataWait { .. } => "end_data_wait",
         Command::SetAsleep { .. } => "set_asleep",

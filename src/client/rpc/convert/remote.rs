@@ -4,13 +4,15 @@ use super::wire::{Malformed, Wire, invalid};
 use crate::rpc::proto;
 use drigs_core::model::{
     BlobChange, BlobCommit, BlobHash, BlobKey, BlobKind, BlobRef, Bytes, Capabilities, Downloads,
-    GpuRules, Input, InputTree, Remote, SecretChange, SecretId, Service, Setting, Settings,
+    GpuRules, Input, InputTree, Remote, Resume, SecretChange, SecretId, Service, Setting, Settings,
     TreeRef, UserName, is_default,
 };
 
 message!(Remote <=> Remote in "remote." {
     files, artifacts, inputs, checkpoint_sync, secrets, ports, service, interactive,
+    optional_artifacts, resume,
 });
+message!(Resume <=> Resume { job, task });
 message!(Input <=> Input { job, task, path, dest });
 message!(Service <=> JobService {
     name, ready_path, shared, keep_prefix, model, requests_per_task,

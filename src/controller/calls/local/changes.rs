@@ -15,13 +15,13 @@ use drigs_client::api::{
     Position, SubmitRequest, Submitted, TargetRef, WorkerAction,
 };
 use drigs_core::level::{
-    BATCH_LEVEL, ENVIRONMENTS_LEVEL, PROJECTS_LEVEL, REMOTE_LEVEL, SHARED_CLUSTER_LEVEL,
-    SUBMODULES_LEVEL,
+    BATCH_LEVEL, ENVIRONMENTS_LEVEL, PROJECTS_LEVEL, REMOTE_LEVEL, RESUME_AND_GRANTS,
+    SHARED_CLUSTER_LEVEL, SUBMODULES_LEVEL,
 };
 use drigs_core::model::{
-    Gpu, JobId, JobSpec, Millis, Queue, QueueName, Reservation, RuleChange, Setting, TaskId,
-    TokenChange, TreeRef, UserName, Worker, WorkerId, check_queue, check_token, check_user,
-    submit_context, typos,
+    Gpu, Grant, JobId, JobSpec, Millis, Queue, QueueName, Readers, Reservation, RuleChange,
+    Setting, TaskId, Token, TokenChange, TreeRef, UserName, Worker, WorkerId, check_queue,
+    check_token, check_user, submit_context, typos,
 };
 use drigs_core::scheduler;
 use drigs_core::state::{Command, Event, State, SubmitJob};
@@ -119,6 +119,13 @@ impl Changes {
         }
         if spec.batch.is_some() {
             self.replica.require_level(BATCH_LEVEL).await?;
+        }
+        if spec.remote().resume.is_some() {
+            self.replica.require_level(RESUME_AND_GRANTS).await?;
+        } else if spec.remote().optional_artifacts
+            && self.replica.raft.read(|state| state.counters.feature_level) < RESUME_AND_GRANTS
+        {
+            spec.remote_mut().optional_artifacts = false;
         }
         if spec.project().has_submodules()
             && self.replica.raft.read(|state| state.counters.feature_level) < SUBMODULES_LEVEL
@@ -245,6 +252,29 @@ impl Changes {
             .zip(outcomes)
             .filter_map(|(job, it)| it.is_ok().then_some(job))
             .collect())
+    }
+
+    pub async fn set_reader(
+        &self,
+        job: JobId,
+        owner: UserName,
+        reader: UserName,
+        allow: bool,
+    ) -> Result<(), ApiError> {
+        check_user(reader.as_str()).map_err(invalid)?;
+        self.replica.require_level(RESUME_AND_GRANTS).await?;
+        // A misspelled name would give access to whoever gets it later.
+        let is_known = |state: &State| {
+            let is_own =
+                |it: &Token| matches!(&it.grant, Grant::Person { user, .. } if *user == reader);
+            state.tokens.values().any(is_own) || state.jobs.values().any(|it| it.user == reader)
+        };
+        if allow && reader.as_str() != Readers::EVERYONE && !self.replica.raft.read(is_known) {
+            return Err(invalid(format!(
+                "no user named `{reader}` has a login or a recent job; check the name, or ask an admin to run `drigs user create`"
+            )));
+        }
+        self.replica.propose(Command::SetReader { job, owner, reader, allow }).await.map(drop)
     }
 
     pub async fn remove_user(&self, user: UserName) -> Result<(), ApiError> {

@@ -117,7 +117,10 @@ impl JobQueries {
             let attempt = row.as_ref().and_then(last_attempt);
             job.started_at = attempt.and_then(|it| it.started_at).or(job.started_at);
         }
-        let jobs: Vec<JobView> = jobs.into_iter().map(|(job, _)| job).collect();
+        let mut jobs: Vec<JobView> = jobs.into_iter().map(|(job, _)| job).collect();
+        self.replica
+            .raft
+            .read(|state| jobs.iter_mut().for_each(|it| views::add_readers(state, it)));
         let next = if more { jobs.last().map(|job| job.job_id) } else { None };
         Ok(JobPage { jobs, next })
     }
@@ -147,6 +150,7 @@ impl JobQueries {
         if let (Some(_), [task]) = (retried_task(id, &job), task_list.as_slice()) {
             summary.started_at = task.started_at.or(summary.started_at);
         }
+        self.replica.raft.read(|state| views::add_readers(state, &mut summary));
         let retention = self.replica.raft.read(|state| state.settings().retention);
         // Clients ask for most jobs just after their end, which must not read the history.
         let earliest = retention.min(drigs_core::model::Millis::from_secs(60));
@@ -205,6 +209,9 @@ impl JobQueries {
             self.replica.raft.read(|state| tasks::add_details(state, &mut page, &stored));
             missing.retain(|index| stored.last().is_some_and(|(last, _)| *index > last.index));
         }
+        self.replica.raft.read(|state| {
+            tasks::add_live_results(state, filter.job, &mut page, &self.sessions.results)
+        });
         tasks::add_parameters(&mut page, &spec);
         Ok(page)
     }

@@ -81,7 +81,7 @@ const START_LABELS = {
 function explanationOf(job, { lines = [], ahead, earliest_start: start, start_basis: basis }, listed) {
   const { ended, reason, status, tasks } = job;
   const text = [];
-  if (hasFailed(job)) text.push(h("p.lead", {}, howItEnded(ended)), ended.message && h("p", {}, capital(ended.message)));
+  if (hasFailed(job)) text.push(h("p.lead", {}, howItEnded(ended)), ended.message && h("p", {}, ended.message));
   if (reason || (!isOver(status) && status !== "RUNNING")) {
     const others = status === "RUNNING" && `${many(tasks.queued + tasks.pending, "task")} not started: `;
     text.push(h("p.lead", {}, others || "", others ? whyItWaits(reason) : capital(whyItWaits(reason))));

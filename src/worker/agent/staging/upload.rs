@@ -203,7 +203,7 @@ impl Upload {
             None => self.store_artifacts(&plan).await,
         };
         // Usually only the first node of a gang writes results, and a job that did not succeed may not have got that far.
-        let expects_all = plan.node == 0 && has_succeeded;
+        let expects_all = plan.node == 0 && has_succeeded && !plan.optional_artifacts;
         let (problem, notes) = match result {
             Ok(walked) => (artifacts::describe_omissions(&walked, expects_all), walked.skipped),
             Err(error) => (Some(format!("cannot upload the artifacts: {error}")), Vec::new()),

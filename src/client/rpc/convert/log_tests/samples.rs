@@ -224,6 +224,15 @@ fn remote_samples(
         ("change_rules_cuda_check", set(Setting::CudaCheck(false))),
         ("change_rules_withhold", set(Setting::WithholdGpu { gpu: "a".into(), reason: None })),
         ("remove_user", Command::RemoveUser { user: "ann".into() }),
+        (
+            "set_reader",
+            Command::SetReader {
+                job: JobId(12),
+                owner: "ann".into(),
+                reader: "bob".into(),
+                allow: true,
+            },
+        ),
     ]
 }
 
@@ -386,6 +395,7 @@ fn remote_spec(files: TreeRef) -> JobSpec {
         ports: vec![8000, 6006],
         service: Some(service),
         interactive: true,
+        ..Remote::default()
     };
     JobSpec { remote: Some(Box::new(remote)), ..JobSpec::default() }
 }
@@ -437,6 +447,9 @@ fn project_samples(
             "git": {"commit": "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa", "dirty": true, "history": {"commits": 3, "time": 4, "abbrev": 7,
             "branch": "main", "modified": true, "tags": [{"name": "v1", "distance": 2, "annotated": true}]}}}"#,
     ).unwrap();
+    let mut resumed = spec.clone();
+    resumed.remote_mut().optional_artifacts = true;
+    resumed.remote_mut().resume = Some(drigs_core::model::Resume { job: JobId(3), task: Some(4) });
     let mut nested = detailed.clone();
     let history = nested.project_mut().git.as_mut().unwrap().history.as_mut().unwrap();
     history.submodules.insert("lib".into(), detailed.project().git.clone().unwrap());
@@ -463,6 +476,13 @@ fn project_samples(
             "submit_stored_files_environment",
             Command::SubmitJobWithFiles {
                 submission: Box::new(SubmitJob { spec: detailed, ..*submission.clone() }),
+                gc_epoch: 3,
+            },
+        ),
+        (
+            "submit_stored_files_resume",
+            Command::SubmitJobWithFiles {
+                submission: Box::new(SubmitJob { spec: resumed, ..*submission.clone() }),
                 gc_epoch: 3,
             },
         ),
