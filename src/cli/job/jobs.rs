@@ -77,7 +77,8 @@ pub async fn run(args: JobsArgs, session: &mut Session<'_>) -> Result<(), Failur
                 Some(_) if !screen.is_wide() => matches(&page.jobs, screen),
                 Some(_) | None => table(&page.jobs, screen),
             })?;
-            note_omissions(&page, filter.limit, session);
+            let is_cut = text.is_some() && page.jobs.len() < filter.limit as usize;
+            note_omissions(&page, is_cut, session);
             if is_filtered { Ok(()) } else { check_all_found(&filter.ids, &page) }
         })
         .await
@@ -97,10 +98,11 @@ fn check_all_found(ids: &[JobId], page: &JobPage) -> Result<(), Failure> {
     }
 }
 
-fn note_omissions(page: &JobPage, limit: u32, session: &mut Session<'_>) {
+/// `is_cut` says that a search has stopped before it had enough matches.
+fn note_omissions(page: &JobPage, is_cut: bool, session: &mut Session<'_>) {
     let Some(oldest) = page.next else { return };
     let shown = page.jobs.len();
-    session.screen.note(match shown < limit as usize {
+    session.screen.note(match is_cut {
         true => {
             format!("(jobs before {oldest} were not read; narrow the list with --me or --name)")
         }

@@ -44,9 +44,9 @@ fn worker_and_gpu_commands() {
     check(
         "inspect gpu-box-7",
         expect![[r#"
-        ! drigs: there is no job or worker `gpu-box-7`
-        exit 3
-    "#]],
+            ! drigs: there is no worker `gpu-box-7`, and you have no job of that name; another user's job needs its ID
+            exit 3
+        "#]],
     );
     check(
         "workers -o json",
