@@ -18,7 +18,6 @@ use drigs_core::model::{Collect as _, Millis, Sort as _, TaskId, counted};
 const MAX_TASKS: usize = 100_000;
 /// Maximum number of names of parameters and results in a table.
 const MAX_COLUMNS: usize = 500;
-const MAX_WARNINGS: usize = 5;
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = EXAMPLES)]
@@ -132,14 +131,14 @@ fn warn(tasks: &[TaskView], keys: &[Key<'_>], screen: &mut Screen<'_>) {
     let readable = tasks.iter().filter(|it| private_notice(it).is_none());
     let errors =
         readable.filter_map(|it| Some((&it.task_id, it.results.as_ref()?.error.as_ref()?)));
-    for (task, error) in errors.clone().take(MAX_WARNINGS) {
+    for (task, error) in errors.clone().take(curves::MAX_WARNINGS) {
         screen.note(format!("drigs: warning: task {task}: {error}"));
     }
     match errors.count() {
         0 if private.is_empty() && !keys.iter().any(|key| matches!(key, Key::Result(_))) => screen.note(
             "no task has results yet; a task reports them in the file $DRIGS_RESULTS_FILE; see `drigs results -h`",
         ),
-        count if count > MAX_WARNINGS => {
+        count if count > curves::MAX_WARNINGS => {
             let tasks = counted(count, "task");
             screen
                 .note(format!("drigs: warning: {tasks} have invalid results; -o json lists them"));

@@ -11,11 +11,11 @@ use axum::{
 use serde::de::DeserializeOwned;
 
 use self::names::Unique;
-use super::{AppState, Origin, Problem, responses::now, submission::parse_user};
+use super::{AppState, Origin, Problem, responses::now};
 use drigs_client::api::{Api, ErrorKind, MAX_PAGE_SIZE, Method, TargetRef, write_key};
 use drigs_client::rpc::{auth, peer::Peer};
 use drigs_client::spec;
-use drigs_core::model::Timestamp;
+use drigs_core::model::{Timestamp, UserName, check_user};
 
 /// Axum extractor that authenticates an HTTP request. It gives the handler a handle to the cluster API that allows only what the
 /// caller's token permits.
@@ -171,6 +171,13 @@ pub fn page_size(limit: Option<u32>) -> Result<u32, Problem> {
 pub fn cursor<T: FromStr>(text: &str) -> Result<T, Problem> {
     let detail = || format!("invalid `cursor={text}`; use the previous response's `X-Next-Cursor`");
     text.parse().map_err(|_| Problem::invalid(detail()))
+}
+
+pub fn parse_user(user: &str) -> Result<UserName, Problem> {
+    match check_user(user) {
+        Ok(()) => Ok(UserName::new(user)),
+        Err(error) => Err(Problem::invalid(format!("user: {}", error.message))),
+    }
 }
 
 pub fn parse_time(name: &str, text: &str) -> Result<Timestamp, Problem> {

@@ -9,8 +9,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{
     AppState, Problem,
-    extract::{Caller, Params},
-    submission::parse_user,
+    extract::{Caller, Params, parse_user},
 };
 use drigs_client::api::{Consistency, blob::Scope};
 use drigs_client::blob::{self, Limits, Progress};

@@ -13,14 +13,14 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{
     AppState, Problem,
-    extract::{Caller, Params, Payload, Target},
+    extract::{Caller, Params, Payload, Target, parse_user},
     job_file::JobFile,
     project,
     responses::now,
 };
 use drigs_client::api::{Api, Consistency, Method, SubmitRequest, Submitted, new_key};
 use drigs_client::spec::{self, Draft, InputError, SubmitContext};
-use drigs_core::model::{IdempotencyKey, JobSpec, TaskState, UserName, check_user, text};
+use drigs_core::model::{IdempotencyKey, JobSpec, TaskState, UserName, text};
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -284,13 +284,6 @@ fn context() -> SubmitContext {
 
 fn invalid(error: InputError) -> Problem {
     Problem::invalid(error.to_string())
-}
-
-pub(super) fn parse_user(user: &str) -> Result<UserName, Problem> {
-    match check_user(user) {
-        Ok(()) => Ok(UserName::new(user)),
-        Err(error) => Err(Problem::invalid(format!("user: {}", error.message))),
-    }
 }
 
 pub(super) fn key(headers: &HeaderMap) -> Result<IdempotencyKey, Problem> {

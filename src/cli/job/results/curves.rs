@@ -5,6 +5,8 @@ use crate::{Failure, Format, Screen, Session, Table};
 use drigs_client::api::results::{Curve, CurveFilter, MAX_TASKS, TaskCurves};
 use drigs_core::model::{TaskId, counted};
 
+/// Maximum number of tasks whose errors are printed.
+pub const MAX_WARNINGS: usize = 5;
 /// Maximum number of points, which are all in memory.
 const MAX_POINTS: usize = 2_000_000;
 
@@ -58,10 +60,8 @@ pub async fn run(
 fn warn(tasks: &[TaskCurves], key: Option<&str>, screen: &mut Screen<'_>) {
     let errors =
         Vec::from_iter(tasks.iter().filter_map(|it| Some((&it.task_id, it.error.as_ref()?))));
-    screen.warn(
-        errors.iter().take(super::MAX_WARNINGS).map(|(task, it)| format!("task {task}: {it}")),
-    );
-    if errors.len() > super::MAX_WARNINGS {
+    screen.warn(errors.iter().take(MAX_WARNINGS).map(|(task, it)| format!("task {task}: {it}")));
+    if errors.len() > MAX_WARNINGS {
         screen.warn([format!(
             "{} have incomplete curves; -o json lists them",
             counted(errors.len(), "task")

@@ -284,10 +284,8 @@ impl Runner {
         let doing = match self.attempts.stage(attempt) {
             Stage::Downloading => "downloading its data",
             Stage::Uploading { .. } => "uploading its results",
-            stage => {
-                return (stage.step()? == Step::Setup)
-                    .then(|| String::from("setting up the job's environment or datasets"));
-            }
+            stage if stage.step()? != Step::Setup => return None,
+            _ => return Some(String::from("setting up the job's environment or datasets")),
         };
         Some(format!("{doing} ({} so far)", self.transfers.transferred(attempt)))
     }

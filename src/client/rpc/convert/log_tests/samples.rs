@@ -191,6 +191,7 @@ fn remote_samples(
     let key = SecretChange::SetKey { id: "new".into(), replaces: Some("old".into()) };
     let quota = Setting::StorageQuota { user: Some("ada".into()), quota: Some(Bytes(9)) };
     let set = |setting| Command::ChangeRules(RuleChange::Set(setting));
+    let (owner, reader) = ("ann".into(), "bob".into());
     vec![
         ("submit_stored_files", Command::SubmitJobWithFiles { submission, gc_epoch: 6 }),
         (
@@ -224,15 +225,7 @@ fn remote_samples(
         ("change_rules_cuda_check", set(Setting::CudaCheck(false))),
         ("change_rules_withhold", set(Setting::WithholdGpu { gpu: "a".into(), reason: None })),
         ("remove_user", Command::RemoveUser { user: "ann".into() }),
-        (
-            "set_reader",
-            Command::SetReader {
-                job: JobId(12),
-                owner: "ann".into(),
-                reader: "bob".into(),
-                allow: true,
-            },
-        ),
+        ("set_reader", Command::SetReader { job: JobId(12), owner, reader, allow: true }),
     ]
 }
 
