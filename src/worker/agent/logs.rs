@@ -112,7 +112,7 @@ enum Progress {
     Done,
 }
 
-/// Returns an attempt's encoded curves. Looks in the order in which its directory moves.
+/// Returns an attempt's encoded curves. The directory moves when the attempt ends, so the running attempt's path is tried first.
 fn read_curves(data: &DataDir, request: &LogRequest) -> Result<LogChunk, ApiError> {
     let attempt = AttemptId { task: request.task, number: request.attempt.unwrap_or_default() };
     let bytes = match curves::read(&data.attempt(attempt)).map_err(internal)? {
