@@ -83,6 +83,7 @@ class AsyncClient:
     download_code = _later(Client.download_code)
     create_dataset = _later(Client.create_dataset)
     datasets = _later(Client.datasets)
+    download_dataset = _later(Client.download_dataset)
     delete_dataset = _later(Client.delete_dataset)
     set_secret = _later(Client.set_secret)
     secrets = _later(Client.secrets)

@@ -667,6 +667,12 @@ class Client:
         """Returns the versions of your datasets, and of those that others have shared."""
         return [read(Dataset, it) for it in self._json("GET", "/v1/datasets", query={"default_user": present_user()})]
 
+    def download_dataset(self, name: str, directory: StrPath) -> None:
+        """Copies the files of `[USER/]NAME[@VERSION]` into `directory`, like `drigs dataset download`."""
+        path = f"/v1/datasets/{quote(name, safe='')}/download"
+        with self._transport.open("GET", path, query={"default_user": present_user()}, silence=QUIET) as response:
+            extract(response, Path(directory))
+
     def delete_dataset(self, name: str) -> None:
         """Deletes `NAME@VERSION`, or all versions of `NAME`, if they exist."""
         self._json("DELETE", f"/v1/datasets/{quote(name, safe='')}", query={"default_user": present_user()})

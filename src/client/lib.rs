@@ -13,6 +13,7 @@ mod clock;
 mod compat;
 pub mod doctor;
 pub mod firewall;
+pub mod last_error;
 pub mod package;
 pub mod rpc;
 pub mod spec;

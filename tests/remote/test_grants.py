@@ -58,6 +58,13 @@ class Grants(ProjectTest):
         shown = json.dumps([cluster.json("inspect", job, token=bob), self.http("GET", f"/v1/jobs/{job}", token=bob)])
         self.assertNotRegex(shown, "hunter2|files_handle")
         self.assertIn("private", cluster.error("rerun", job, token=bob))
+        self.assertIn("only its owner", cluster.error("dataset", "create", "copy", "--from-job", f"{job}:out", token=bob))
+        status, problem = self.http("POST", "/v1/datasets", {"name": "copy", "from_job": f"{job}:out"}, token=bob)
+        self.assertEqual((status, "only its owner" in problem["detail"]), (403, True))
+        with self.as_admin():
+            cluster.drigs("settings", "set", "--private-jobs", "false")
+            self.assertIn("files are private", cluster.error("rerun", job, token=bob))
+            cluster.drigs("settings", "set", "--private-jobs", "true")
         for command in ["grant", job, "cy"], ["revoke", job], ["requeue", job], ["storage", "delete", job]:
             self.assertIn("role admin is required", cluster.error(*command, token=bob))
         cluster.error("cp", "--from", "code", f"{job}:code", "-", token=bob)

@@ -75,6 +75,25 @@ class Resume(ProjectTest):
             self.assertIn(remedy, self.cluster.error("rerun", job, "--resume", "--files", "."))
         self.assertNotIn("checkpoint", self.cluster.drigs("rerun", plain, "--dry-run").stderr)
 
+    def test_results_alone_are_not_called_a_checkpoint(self):
+        script = "mkdir out; touch out/log; echo 0 >$DRIGS_RESULTS_FILE; [ {saves} = no ] || echo 1 >$DRIGS_CHECKPOINT_DIR/last.ckpt"
+        self.write({"early.sh": ""})
+        sweep = self.cluster.submit(*SAVES, "--sweep", "saves=no,yes", *sh(f"{script}; python3 -c 'dict()[3]'"))
+        self.finish(sweep, "FAILED")
+        for target, flags, expected in [
+            (sweep, ["--resume"], "saved nothing in $DRIGS_CHECKPOINT_DIR in the tasks 0;"),
+            (f"{sweep}.0", ["--resume"], "saved nothing in $DRIGS_CHECKPOINT_DIR;"),
+            (f"{sweep}.1", ["--resume"], None),
+            (f"{sweep}.0", [], None),
+            (f"{sweep}.1", [], "add --resume"),
+        ]:
+            for how in "--dry-run", "--hold":
+                warnings = self.cluster.json("rerun", target, how, *flags)["warnings"]
+                self.assertEqual([expected in it for it in warnings] if expected else warnings, [True] if expected else [], warnings)
+        for index in range(2):
+            explanation = self.cluster.json("explain", f"{sweep}.{index}")
+            self.assertEqual((explanation["ended"], explanation["lines"][0]), ("EXIT", "finished: EXIT (exit code 1): KeyError: 3"))
+
     def test_only_a_default_for_artifacts_is_optional(self):
         self.write({"pyproject.toml": '[tool.drigs]\nproject = false\nfiles = "."\nartifacts = ["out", "log"]\n'})
         default = self.cluster.submit(*sh("echo kept >log"))

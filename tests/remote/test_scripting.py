@@ -1,5 +1,6 @@
 """What scripts and coding agents rely on: JSON for every outcome, names of jobs, downloads of datasets, and the skill file."""
 
+import importlib
 import json
 import os
 import re
@@ -7,13 +8,17 @@ import shlex
 import shutil
 import signal
 import subprocess
+import sys
 import tempfile
 import unittest
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from drigs_testing import DRIGS, TIMEOUT, TOOLS, Lab, wait_for
+from drigs_testing import DRIGS, ROOT, TIMEOUT, TOOLS, Lab, wait_for
+
+sys.path.insert(0, str(ROOT / "python"))
+drigs = importlib.import_module("drigs")
 
 # A command line for each command, and the `reason` of its error. `ok` is success, and `data` is success with the user's data on stdout.
 # DONE is a finished job with the artifact `out`, and HELD is a held job. Commands that would disturb the cluster get a wrong argument.
@@ -217,9 +222,17 @@ class Scripting(unittest.TestCase):
         document = "inputs: [prep]\ndepends_on: afterany:prep\nexecution: {entrypoint: cat inputs/prep/out/a}\n"
         (self.dir / "one.yaml").write_text(document)
         self.assertEqual(self.lab.drigs("run", "one.yaml").stdout, "new\n")
+        (self.dir / "job.sh").write_text("#!/bin/sh\n#DRIGS --input prep:out/b -d afterok:prep\ncat inputs/prep/out/b\n")
+        self.assertEqual(self.lab.drigs("run", "job.sh").stdout, "er\n")
         (self.dir / "two.yaml").write_text("name: prep\nexecution: {entrypoint: 'true'}\n---\n" + document)
         self.assertEqual(self.reason("submit", "two.yaml"), "INVALID")
         self.assertEqual(self.reason("submit", "--input", "prep", "--", "true", token=self.bob), "INVALID")
+
+    def test_the_programs_error_leads_a_failure_even_after_a_long_report(self) -> None:
+        job = self.lab.submit("--", "sh", "-c", "python3 -c '{}[3]'; seq 2000; exit 1")
+        self.assertIn(f"job {job} FAILED: EXIT 1 (KeyError: 3)", self.lab.drigs("wait", job, check=False).stderr)
+        self.assertNotIn("KeyError", self.lab.drigs("wait", job, check=False, token=self.bob).stderr)
+        self.assertIn("private", self.lab.drigs("explain", job, token=self.bob).stdout)
 
     def test_files_of_an_earlier_attempt_cause_a_warning(self) -> None:
         job = self.produce("mkdir out; echo x >out/$DRIGS_ATTEMPT; [ $DRIGS_ATTEMPT = 2 ]", "--retry", "1")
@@ -229,7 +242,15 @@ class Scripting(unittest.TestCase):
     def test_a_download_has_what_the_owner_shared_and_nothing_else(self) -> None:
         def download(name: str, token: str) -> dict[str, str]:
             path = Path(self.lab.json("dataset", "download", name, tempfile.mkdtemp(dir=self.dir), token=token)["path"])
+            client(token).download_dataset(name, copy := tempfile.mkdtemp(dir=self.dir))
+            self.assertEqual(contents(Path(copy)), contents(path))
+            return contents(path)
+
+        def contents(path: Path) -> dict[str, str]:
             return {str(it.relative_to(path)): it.read_text() for it in path.rglob("*") if it.is_file()}
+
+        def client(token: str) -> Any:
+            return drigs.Client(self.lab.controllers[0].url, token)
 
         self.produce("mkdir -p out/a; echo rows >out/a/rows; echo secret >out/key; ln -s a/rows out/link", "-J", "maker")
         everything = {"a/rows": "rows\n", "key": "secret\n", "link": "rows\n"}
@@ -238,6 +259,8 @@ class Scripting(unittest.TestCase):
         self.assertEqual([download(it, self.ann) for it in ("part", "file")], [{"rows": "rows\n"}, {"key": "secret\n"}])
         for name in "ann/part", "ann/file":
             self.assertIn("private", self.lab.error("dataset", "download", name, token=self.bob))
+            with self.assertRaisesRegex(drigs.DrigsError, "private"):
+                client(self.bob).download_dataset(name, self.dir)
         self.assertEqual(self.reason("dataset", "download", "part", token=self.bob), "NOT_FOUND")
 
         self.lab.drigs("dataset", "create", "all", "--from-job", "maker:out", "--shared")

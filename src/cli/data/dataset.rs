@@ -12,8 +12,13 @@ use serde_json::json;
 
 use crate::data::artifacts::input_warning;
 use crate::job::lookup::JobArg;
-use crate::{Failure, Session, Table, screen::progress};
-use drigs_client::api::{SecretOwner, blob::Scope, datasets::from_artifacts, new_key};
+use crate::{Failure, Session, Table, screen::progress, setup::whoami};
+use drigs_client::api::{
+    SecretOwner,
+    blob::{Scope, is_incomplete},
+    datasets::{foreign_job, from_artifacts},
+    new_key,
+};
 use drigs_client::blob::{self, Limits, Progress, Sink, WalkOptions, Walked, Walker};
 use drigs_client::spec;
 use drigs_core::model::{
@@ -115,6 +120,7 @@ async fn create(
     let source = DatasetSource::Command(command.unwrap_or_else(|| String::from("true")));
     let mut new = NewDataset { name, source, shared, key: new_key() };
     new.check().map_err(|error| Failure::usage(error.message))?;
+    let mut source_job = None;
     if let Some(path) = path {
         let tree = Box::pin(upload(&path, &owner.user, session)).await?;
         new.source = DatasetSource::Stored { tree, path: String::new() };
@@ -124,6 +130,7 @@ async fn create(
         let warning = input_warning(&input, session).await;
         session.screen.warn(warning);
         new.source = from_artifacts(session.api, &input).await?;
+        source_job = Some(input.job);
         let state = session.api.explain(target, session.consistency).await.map(|it| it.state);
         if let Ok(state) = state
             && state != TaskState::Completed
@@ -135,7 +142,13 @@ async fn create(
     } else if let Some(dir) = worker_path {
         new.source = DatasetSource::Path(dir);
     }
-    let created = session.api.create_dataset(owner, new).await?;
+    let created = session.api.create_dataset(owner.clone(), new).await;
+    if let Some(job) = source_job.filter(|_| created.as_ref().is_err_and(is_incomplete)) {
+        let user =
+            if owner.explicit { owner.user } else { whoami::fetch(session).await?.job_owner };
+        foreign_job(session.api, job, &user).await.map_or(Ok(()), Err)?;
+    }
+    let created = created?;
     session.screen.show(&created, |_| format!("created dataset {}\n", created.id))
 }
 

@@ -4,11 +4,11 @@ use clap::Args;
 
 use crate::job::lookup::JobArg;
 use crate::job::submit::{self, Prepared, SendArgs};
-use crate::{Failure, Session};
-use drigs_client::api::{ApiError, BlobFilter, ErrorKind};
+use crate::{Failure, Session, setup::whoami};
+use drigs_client::api::{ApiError, BlobFilter, ErrorKind, JobView};
 use drigs_client::spec::{Checkpoints, Rerun, SpecFlags};
 use drigs_core::model::{
-    BlobKind,
+    BlobKind, Role,
     submit_context::{REDACTED, SUBMIT_DIR},
 };
 
@@ -49,22 +49,26 @@ pub async fn run(mut args: RerunArgs, session: &mut Session<'_>) -> Result<(), F
     changes.command = Some(args.words).filter(|words| !words.is_empty());
     let rerun = Rerun { original: &original.spec, task: target.index() };
     let mut warnings = args.spec.warnings();
-    let checkpoints = Checkpoints::list(api, job, rerun, session.consistency).await?;
+    let checkpoints = Checkpoints::list(api, job, rerun, args.resume, session.consistency).await?;
     let separated = rerun.separate_checkpoints(&mut changes, args.send.fix_key());
     warnings.extend(checkpoints.unused().or(separated).filter(|_| !args.resume));
     let draft = rerun.draft(changes)?;
     if draft.remote.files.is_some() {
         let stored = api.list_blobs(BlobFilter::new(job, BlobKind::Files), session.consistency);
         if stored.await?.blobs.is_empty() {
+            let caller = whoami::fetch(session).await;
+            if caller.is_ok_and(|it| it.role < Role::Admin && it.job_owner != original.job.user) {
+                return Err(private(&original.job));
+            }
             return Err(Failure::not_found(format!(
                 "the files of job {job} have expired or were deleted; to upload them again, add --project or --files"
             )));
         }
-    } else if original.spec.env.get(SUBMIT_DIR).is_some_and(|it| it == REDACTED) {
-        return Err(ApiError::new(ErrorKind::Denied, format!(
-            "job {job} belongs to {}, and its variables and submitted files are private; submit a job of your own, with `--input {job}` for its artifacts",
-            original.job.user
-        )).into());
+    } else if original.spec.env.get(SUBMIT_DIR).is_some_and(|it| it == REDACTED)
+        // The controller explains a hidden command, which may have been deleted with its user.
+        && original.spec.command != [REDACTED]
+    {
+        return Err(private(&original.job));
     } else if !original.spec.has_files() && draft.files.is_empty() && !draft.is_project() {
         session.screen.note(format!(
             "drigs: warning: job {job} uploaded no files, so the new job runs the code as it is now"
@@ -83,6 +87,23 @@ pub async fn run(mut args: RerunArgs, session: &mut Session<'_>) -> Result<(), F
     }
     // Only the owner's storage has the files, so the new job is the owner's too.
     let owner = Some(original.job.user);
-    let submitted = submit::send(&args.send, prepared, owner, warnings, session).await?;
+    let mut submitted =
+        submit::send(&args.send, prepared, owner, warnings.clone(), session).await?;
+    // A script that reads only the JSON must learn that a checkpoint is not used.
+    match &mut submitted {
+        Some(submitted) => submitted.warnings.extend(warnings),
+        None => session.screen.document.edit(|dry_run| {
+            if let Some(list) = dry_run["warnings"].as_array_mut() {
+                list.extend(warnings.iter().map(|it| it.as_str().into()));
+            }
+        }),
+    }
     submit::report(&args.send, submitted, session).await
+}
+
+fn private(JobView { job_id, user, .. }: &JobView) -> Failure {
+    let message = format!(
+        "job {job_id} belongs to {user}, and its variables and submitted files are private; submit a job of your own, with `--input {job_id}` for its artifacts"
+    );
+    ApiError::new(ErrorKind::Denied, message).into()
 }

@@ -537,7 +537,10 @@ async fn read(
         mode: args.script_mode,
     };
     if !slurm.is_for_slurm() {
-        let mut plain = spec::read_script(name, &text, &args.words, &environment)?;
+        let plain = lookup::with_ids(session, |ids| {
+            spec::read_script_with_ids(name, &text, &args.words, &environment, ids)
+        });
+        let mut plain = plain.await??;
         plain.warnings.extend(slurm.mode_warning());
         return Ok((one(Prepared::new(flags.over(plain.draft), env)?), plain.warnings));
     }

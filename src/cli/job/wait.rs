@@ -33,6 +33,11 @@ pub async fn run(args: WaitArgs, session: &mut Session<'_>) -> Result<(), Failur
     let finished = until_finished(&ids, args.timeout, session).await?;
     session.screen.show(&finished, |screen| jobs::table(&finished, screen))?;
     print_warnings(&finished, session);
+    // The table has no room for a failure's message.
+    let has_message = |job: &&JobView| job.ended.as_ref().is_some_and(|it| it.message.is_some());
+    for job in finished.iter().filter(|it| it.status == TaskState::Failed).filter(has_message) {
+        session.screen.note(summary(job));
+    }
     exit_status(&finished)
 }
 

@@ -11,7 +11,7 @@ use drigs_core::model::{Role, UserName};
 #[derive(Serialize)]
 pub struct Caller {
     pub user: Option<UserName>,
-    role: Role,
+    pub role: Role,
     credential: String,
     pub job_owner: UserName,
 }

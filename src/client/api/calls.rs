@@ -371,6 +371,12 @@ pub trait Handler: Send + Sync + 'static {
         self.check_role(needed, action)
     }
 
+    /// Returns the value of [`Api::restricted_user`].
+    #[doc(hidden)]
+    fn caller_user(&self) -> Option<UserName> {
+        None
+    }
+
     /// Returns the client for uploading and downloading stored job data, for [`Api::blobs`].
     fn blob_service(&self) -> Blobs {
         Blobs::default()

@@ -1,12 +1,58 @@
-//! Makes the source of a dataset from a job's artifacts.
+//! Makes the source of a dataset from a job's artifacts, and opens a stored dataset.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use futures::TryStreamExt as _;
 
-use super::{Api, Consistency};
-use crate::blob::{self, Entry, StoredFiles, StoredFilter};
-use drigs_core::model::{BlobKind, Bytes, DatasetSource, Input, TreeRef};
+use super::{Api, ApiError, Consistency, ErrorKind, SecretOwner, blob::Scope};
+use crate::blob::{self, Entry, StoredFiles, StoredFilter, Tree};
+use drigs_core::model::{
+    BlobKind, Bytes, Dataset, DatasetId, DatasetRef, DatasetSource, Input, JobId, TreeRef, UserName,
+};
+
+/// Finds the wanted version, or the newest that `user` may use. Returns its tree, and the dataset's path in that.
+///
+/// # Errors
+/// There is no such version, it is private, or only workers have its files.
+pub async fn open(
+    api: &dyn Api,
+    wanted: &DatasetRef,
+    user: SecretOwner,
+    consistency: Consistency,
+) -> blob::Result<(DatasetId, Tree, PathBuf)> {
+    let owner = wanted.owner.as_ref().unwrap_or(&user.user);
+    let mut versions = api.datasets(user.clone(), consistency).await?;
+    versions.retain(|Dataset { id, .. }| {
+        id.owner == *owner
+            && id.name == wanted.name
+            && wanted.version.is_none_or(|it| it == id.version)
+    });
+    let Some(Dataset { id, source, .. }) = versions.into_iter().max_by_key(|it| it.id.version)
+    else {
+        return Err(blob::Error::NotFound(match *owner == user.user {
+            true => format!("you have no dataset `{wanted}`; see `drigs dataset list`"),
+            false => format!(
+                "dataset `{wanted}` is private, or does not exist; {owner} can share a version with `drigs dataset create --shared`"
+            ),
+        }));
+    };
+    let DatasetSource::Stored { tree, path } = &source else {
+        return Err(blob::Error::Refused(format!(
+            "only workers have the files of dataset {id} ({source}); submit a job with `--dataset {wanted}=data` that copies them to its artifacts"
+        )));
+    };
+    let store = api.blobs().chunks(Scope::User(Some(id.owner.clone())));
+    Ok((id, Tree::open(&store, tree.root).await?, path.into()))
+}
+
+/// Explains why `user` could not make a dataset from the artifacts of `job`, if that is because another user owns them.
+pub async fn foreign_job(api: &dyn Api, job: JobId, user: &UserName) -> Option<ApiError> {
+    let owner = api.job(job, Consistency::Linearizable).await.ok()?.job.user;
+    let message = format!(
+        "job {job} belongs to {owner}, and only its owner can make a dataset of its artifacts; use them with `--input {job}`, or download them with `drigs cp` and create the dataset from that copy"
+    );
+    (owner != *user).then(|| ApiError::new(ErrorKind::Denied, message))
+}
 
 /// Returns the source that refers to the artifacts that `input` selects. Nothing is copied.
 ///

@@ -228,6 +228,12 @@ macro_rules! declare_calls {
                 self.allows(needed, action)
             }
 
+            /// On a controller, returns the caller's user unless the caller is an admin, who can act as any user.
+            #[doc(hidden)]
+            fn restricted_user(&self) -> Option<UserName> {
+                None
+            }
+
             /// Returns a handle for uploading and downloading stored job data.
             fn blobs(&self) -> Blobs {
                 Blobs::default()
@@ -271,6 +277,10 @@ macro_rules! declare_calls {
 
             fn authorize(&self, needed: Role, action: &'static str, target: &str) -> Result<(), ApiError> {
                 self.check_and_audit(needed, action, target)
+            }
+
+            fn restricted_user(&self) -> Option<UserName> {
+                self.caller_user()
             }
 
             fn blobs(&self) -> Blobs {

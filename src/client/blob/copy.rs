@@ -63,7 +63,8 @@ struct Merger<'a> {
 }
 
 impl Source {
-    pub(super) fn stored(tree: &Tree, selection: Selection, task: Option<u32>) -> Source {
+    /// Returns a source that copies a stored file or directory. `task` is its index if several tasks are copied.
+    pub fn stored(tree: &Tree, selection: Selection, task: Option<u32>) -> Source {
         let path = selection.path.clone();
         let (download, feed) = tree.start_download(selection);
         let read: ReadEntries =

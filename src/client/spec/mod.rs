@@ -49,7 +49,9 @@ pub use self::remote::input;
 pub use self::rerun::Rerun;
 pub use self::resume::Checkpoints;
 pub use self::script::read_script;
-pub use self::script::{drigs_directive, read_sbatch_option, read_script_with};
+pub use self::script::{
+    drigs_directive, read_sbatch_option, read_script_with, read_script_with_ids,
+};
 pub use self::slurm::reads_variable;
 pub use self::update::{Syntax, UpdateDraft, time_limit};
 pub use self::value::{Begin, begin, nonzero_seconds, past_time, priority, seconds};

@@ -4,6 +4,7 @@
 use crate::spec::{
     Draft, InputError, MAX_TEXT, Span, SpecFlags,
     builder::Environment,
+    names::Ids,
     sbatch::{
         Mode, Opt, Support,
         directives::{self, Directive},
@@ -49,6 +50,31 @@ pub fn read_script_with(
     environment: Environment<'_>,
     select: &mut dyn FnMut(&Setting, &Span) -> bool,
 ) -> Result<Script, InputError> {
+    read(file, text, args, environment, select, None)
+}
+
+/// Like [`read_script`], and accepts the names of jobs in `#DRIGS` lines.
+///
+/// # Errors
+/// The same as for [`read_script`].
+pub fn read_script_with_ids(
+    file: &str,
+    text: &str,
+    args: &[String],
+    environment: Environment<'_>,
+    ids: Ids<'_>,
+) -> Result<Script, InputError> {
+    read(file, text, args, environment, &mut |_, _| true, Some(ids))
+}
+
+fn read(
+    file: &str,
+    text: &str,
+    args: &[String],
+    environment: Environment<'_>,
+    select: &mut dyn FnMut(&Setting, &Span) -> bool,
+    mut ids: Option<Ids<'_>>,
+) -> Result<Script, InputError> {
     if text.len() > MAX_TEXT.min(JobSpec::MAX_WORD) {
         let size = Bytes(text.len() as u64);
         return Err(Span::new(file).error(format!("the script is {size}; the limit is 128K")));
@@ -82,7 +108,10 @@ pub fn read_script_with(
         } else {
             continue;
         };
-        let flags = SpecFlags::from_directive(&words, &span)?;
+        let mut flags = SpecFlags::from_directive(&words, &span)?;
+        if let Some(ids) = ids.as_mut().filter(|_| drigs_directive(line).is_some()) {
+            flags = flags.with_ids(ids);
+        }
         let at = |flag: &'static str| Span::new(format!("{span}: {flag}"));
         // As in Slurm, a later directive overrides an earlier one.
         script.draft = flags.into_draft(environment, at)?.over(script.draft);

@@ -104,6 +104,10 @@ impl Handler for ClientApi {
         self.access.check_and_audit(needed, action, target)
     }
 
+    fn caller_user(&self) -> Option<drigs_core::model::UserName> {
+        self.principal.caller().ok()?.restricted_to().cloned()
+    }
+
     fn blob_service(&self) -> Blobs {
         self.backends.storage.for_principal(self.principal.clone())
     }

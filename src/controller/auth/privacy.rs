@@ -127,7 +127,7 @@ fn redact_explanation(explanation: &mut Explanation) {
         || explanation.state == TaskState::Failed
         || explanation.reason == Some(WaitReason::Backoff);
     if may_describe_failure {
-        let notice = "this cluster shows the details only to the job's owner and to admins";
+        let notice = "the details are private: this cluster shows them only to the job's owner, its readers and admins";
         explanation.lines = vec![notice.to_owned()];
     }
 }

@@ -12,7 +12,6 @@ use parking_lot::Mutex;
 
 use super::{
     node::Node,
-    quorum,
     walk::{self, Root},
 };
 use drigs_client::api::ApiError;
@@ -67,11 +66,7 @@ impl TreeChunks {
 }
 
 async fn read(node: &Arc<Node>, (owner, root): &Root) -> Result<HashSet<BlobHash>, ApiError> {
-    let (node, owner) = (node.clone(), owner.clone());
-    let store = walk::reader(move |hash| {
-        let chunk = quorum::read(node.clone(), owner.clone(), hash);
-        Box::pin(async move { chunk.await.map_err(|it| it.error) })
-    });
+    let store = walk::reader_of(node.clone(), owner.clone());
     let chunks = walk::chunks_at(store, *root).try_concat().await?;
     Ok(chunks.into_iter().chain([*root]).collect())
 }

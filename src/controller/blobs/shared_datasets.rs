@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 
 use super::{
     node::Node,
-    quorum,
     walk::{self, Root},
 };
 use drigs_client::api::{ApiError, ErrorKind};
@@ -58,11 +57,8 @@ impl SharedDatasets {
         if let Some(is_whole) = cached.or(key.1.is_empty().then_some(true)) {
             return Ok(is_whole);
         }
-        let (node, (owner, root), path) = (node.clone(), key.0.clone(), Path::new(&key.1));
-        let store = walk::reader(move |hash| {
-            let chunk = quorum::read(node.clone(), owner.clone(), hash);
-            Box::pin(async move { chunk.await.map_err(|it| it.error) })
-        });
+        let ((owner, root), path) = (key.0.clone(), Path::new(&key.1));
+        let store = walk::reader_of(node.clone(), owner);
         let paths = Tree::open(&store, root).await?.entries().map_ok(|it| it.entry.path);
         let is_whole = paths
             .try_fold(true, |all, it| ok(all && (it.starts_with(path) || path.starts_with(&it))))

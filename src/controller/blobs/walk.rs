@@ -6,6 +6,7 @@ use std::{future::ready, sync::Arc};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream::BoxStream};
 
+use super::{node::Node, quorum};
 use drigs_client::api::{
     Answer, ApiError, ErrorKind,
     blob::{Blobs, ChunkStore, Request, Response, Scope},
@@ -38,6 +39,13 @@ pub fn chunks_at(
 ) -> BoxStream<'static, Result<Vec<BlobHash>, ApiError>> {
     let opening = async move { Ok::<_, ApiError>(chunks(&Tree::open(&store, root).await?)) };
     opening.try_flatten_stream().boxed()
+}
+
+/// Returns a read-only store of the chunks of `owner`. It performs no permission checks.
+pub fn reader_of(node: Arc<Node>, owner: UserName) -> Arc<dyn ChunkStore> {
+    reader(move |hash| {
+        Box::pin(quorum::read(node.clone(), owner.clone(), hash).map_err(|it| it.error))
+    })
 }
 
 /// Returns a read-only chunk store that fetches each chunk with the given callback.

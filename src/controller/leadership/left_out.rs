@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::last_error;
+use drigs_client::last_error;
 use drigs_core::model::{EndReason, Ending, JobSpec};
 
 /// Returns a hint if the failure's error says that a path is missing, and the upload left out that path.
@@ -50,7 +50,7 @@ fn names(text: &str, path: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::{
-        last_error::tests::{TRACEBACK, failure},
+        super::last_error::tests::{TRACEBACK, failure},
         *,
     };
 

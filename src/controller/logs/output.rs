@@ -17,8 +17,8 @@ use drigs_client::api::{
 };
 use drigs_client::rpc::session::ControllerMessage;
 use drigs_core::model::{
-    Attempt, AttemptId, ClusterEvent, EndReason, EventKind, Part, PartStatus, Tail, Task, TaskId,
-    TaskStatus, WorkerId, WorkerName,
+    Attempt, AttemptId, ClusterEvent, EndReason, Ending, EventKind, Part, PartStatus, Tail, Task,
+    TaskId, TaskStatus, WorkerId, WorkerName,
 };
 use drigs_core::state::Rejection;
 
@@ -313,24 +313,25 @@ impl OutputReader {
     }
 }
 
-/// Returns the last output lines of a failed task for `drigs explain`, with the `drigs logs` command that shows the rest.
+/// Returns how a failed task ended, and its last output lines for `drigs explain`, with the `drigs logs` command that shows the rest.
 pub(crate) async fn failure_excerpt(
     raft: &Raft,
     task: TaskId,
     name: TargetRef,
-) -> Result<Vec<String>, ApiError> {
+) -> Result<Option<(Ending, Vec<String>)>, ApiError> {
     let row = History::new(raft).task(task).await.map_err(store_error)?;
     let Some(TaskStatus::Ended { attempt: Some(attempt), ending }) = row.map(|it| it.status) else {
-        return Ok(Vec::new());
+        return Ok(None);
     };
     let outcomes = attempt.parts.iter().filter_map(Part::ending);
     let mut causes = outcomes.filter(|it| it.reason == ending.reason);
-    Ok(match causes.find_map(|it| it.tail.as_deref()) {
+    let lines = match causes.find_map(|it| it.tail.as_deref()) {
         // The start error is already part of the explanation.
         _ if ending.reason == EndReason::StartFailed => Vec::new(),
         Some(tail) => log_tail::excerpt(tail, name),
         None => vec![format!("`drigs logs {name}` shows the output")],
-    })
+    };
+    Ok(Some((ending, lines)))
 }
 
 pub(crate) fn last_attempt(row: &Task) -> Option<&Attempt> {

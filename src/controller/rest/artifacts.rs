@@ -10,10 +10,11 @@ use axum::{
     body::{Body, Bytes},
     extract::State,
     http::{HeaderMap, header},
-    response::Response,
+    response::{IntoResponse as _, Response},
 };
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 use serde::{Deserialize, Serialize};
+use tokio::sync::OwnedSemaphorePermit;
 use utoipa::{IntoParams, ToSchema};
 
 use super::{
@@ -24,7 +25,8 @@ use super::{
 };
 use drigs_client::api::{Api, Consistency, JobDetail, TargetRef, json::rfc3339};
 use drigs_client::blob::{
-    self, Artifact, Entry, Placement, Sink as _, Sources, StoredFiles, StoredFilter, TarWriter,
+    self, Artifact, Entry, Placement, Sink as _, Source, Sources, StoredFiles, StoredFilter,
+    TarWriter,
 };
 use drigs_core::model::{BlobKind, counted};
 
@@ -159,12 +161,25 @@ pub(super) async fn download(
         path.file_name().map_or_else(|| format!("job-{target}").into(), ToOwned::to_owned);
     let is_file = selection.is_file && !stored.is_array && format.is_none();
     let length = selection.range.end - selection.range.start;
-    let mut bytes = if is_file {
+    let bytes = if is_file {
         tree.read(selection.range)
     } else {
         name.push(".tar");
-        archive(&stored, path, warnings_file)
+        let top = PathBuf::from(path.file_name().unwrap_or_default());
+        let placement = Placement { parent: PathBuf::new(), directory: top.clone(), file: top };
+        archive(stored.sources(path), placement, warnings_file)
     };
+    let response = respond(bytes, name.as_bytes(), is_file.then_some(length), permit).await?;
+    Ok(with_warnings(response, warnings))
+}
+
+/// Returns a download named `name`, and holds `permit` until it ends. A single file has a `length`, and an archive has none.
+pub(super) async fn respond(
+    mut bytes: BoxStream<'static, blob::Result<Bytes>>,
+    name: &[u8],
+    length: Option<u64>,
+    permit: OwnedSemaphorePermit,
+) -> Result<Response, Problem> {
     // An error in the first piece can still be a proper response. A later one aborts the connection.
     let first = bytes.try_next().await?;
     let bytes = stream::iter(first.map(Ok)).chain(bytes).map(move |piece| {
@@ -173,13 +188,13 @@ pub(super) async fn download(
     });
     // A job can store HTML, which must never run with the dashboard's origin.
     let headers = [
-        (header::CONTENT_TYPE, if is_file { OCTET_STREAM } else { TAR }.to_owned()),
-        (header::CONTENT_DISPOSITION, attachment(name.as_bytes())),
+        (header::CONTENT_TYPE, if length.is_some() { OCTET_STREAM } else { TAR }.to_owned()),
+        (header::CONTENT_DISPOSITION, attachment(name)),
         (header::CONTENT_SECURITY_POLICY, "default-src 'none'; sandbox".to_owned()),
         (header::CACHE_CONTROL, "no-store".to_owned()),
     ];
-    let length = is_file.then(|| [(header::CONTENT_LENGTH, length.to_string())]);
-    Ok(with_warnings((headers, length, Body::from_stream(bytes)), warnings))
+    let length = length.map(|it| [(header::CONTENT_LENGTH, it.to_string())]);
+    Ok((headers, length, Body::from_stream(bytes)).into_response())
 }
 
 fn warnings_file(headers: &HeaderMap) -> Result<Option<PathBuf>, Problem> {
@@ -230,16 +245,13 @@ impl SelectQuery {
     }
 }
 
-/// Streams the stored file or directory `path` as a tar archive. The archive's top-level entry is named after the last component of
-/// `path`.
-fn archive(
-    stored: &StoredFiles,
-    path: PathBuf,
+/// Streams the files of `sources` as a tar archive.
+pub(super) fn archive(
+    sources: BoxStream<'static, blob::Result<Source>>,
+    placement: Placement,
     warnings_file: Option<PathBuf>,
 ) -> BoxStream<'static, blob::Result<Bytes>> {
-    let name = PathBuf::from(path.file_name().unwrap_or_default());
-    let placement = Placement { parent: PathBuf::new(), directory: name.clone(), file: name };
-    let (sources, feed) = Sources::new(stored.sources(path));
+    let (sources, feed) = Sources::new(sources);
     blob::written_stream(|mut out| {
         let writing = blob::on_thread(move || {
             let mut archive = TarWriter::new(&mut out);

@@ -4,18 +4,26 @@ use axum::{
     Json,
     extract::{Path, State, rejection::PathRejection},
     http::{HeaderMap, StatusCode},
+    response::Response,
 };
+use futures::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{
-    AppState, Problem,
+    AppState, Problem, artifacts,
     extract::{Caller, Params, Payload},
+    files::Binary,
     secrets::OwnerQuery,
     submission,
 };
-use drigs_client::api::{Consistency, Method, datasets::from_artifacts, json::rfc3339};
+use drigs_client::api::{
+    Api, Consistency, Method, SecretOwner,
+    datasets::{self, from_artifacts},
+    json::rfc3339,
+};
+use drigs_client::blob::{Placement, Source};
 use drigs_client::spec;
 use drigs_core::model::{self, DatasetRef, DatasetSource, NewDataset, ParseIdError};
 
@@ -53,7 +61,7 @@ struct Dataset {
 
 pub(super) fn routes() -> OpenApiRouter<AppState> {
     let router = OpenApiRouter::new().routes(routes!(list_datasets, create_dataset));
-    router.routes(routes!(delete_dataset))
+    router.routes(routes!(delete_dataset)).routes(routes!(download_dataset))
 }
 
 /// List the versions of your datasets, and of those that others have shared.
@@ -83,12 +91,15 @@ async fn create_dataset(
         body.read::<Json<DatasetRequest>>(&*api, Method::CreateDataset, "create datasets", "");
     let Json(DatasetRequest { name, files_handle, from_job, command, worker_path, shared }) =
         read.await??;
+    let user = user(query, &*api, &app)?;
     let source = match (files_handle, from_job, command, worker_path) {
         (Some(handle), None, None, None) => {
             DatasetSource::Stored { tree: handle.parse().map_err(invalid)?, path: String::new() }
         }
         (None, Some(job), None, None) => {
-            from_artifacts(&*api, &spec::input(&job).map_err(Problem::invalid)?).await?
+            let input = spec::input(&job).map_err(Problem::invalid)?;
+            let source = from_artifacts(&*api, &input).await?;
+            datasets::foreign_job(&*api, input.job, &user.user).await.map_or(Ok(source), Err)?
         }
         (None, None, Some(command), None) => DatasetSource::Command(command),
         (None, None, None, Some(path)) => DatasetSource::Path(path),
@@ -99,7 +110,7 @@ async fn create_dataset(
         }
     };
     let new = NewDataset { name, source, shared, key: submission::key(&headers)? };
-    let created = api.create_dataset(query.owner(&app)?, new).await?;
+    let created = api.create_dataset(user, new).await?;
     Ok((StatusCode::CREATED, Json(created.into())))
 }
 
@@ -120,6 +131,35 @@ async fn delete_dataset(
     }
     api.delete_dataset(query.owner(&app)?, name, version).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Download the files of a stored dataset as a tar archive.
+#[utoipa::path(get, path = "/v1/datasets/{name}/download", tag = "datasets",
+    params(OwnerQuery, ("name" = String, Path, description = "NAME or NAME@VERSION. For a shared dataset, start with its owner and %2F",
+        pattern = "^[a-z0-9][a-z0-9_%/@-]{0,127}$")),
+    responses((status = 200, description = "A tar archive of the dataset", content((Binary = "application/x-tar"))), Problem))]
+async fn download_dataset(
+    State(app): State<AppState>,
+    Caller(api): Caller,
+    name: Result<Path<String>, PathRejection>,
+    Params(query): Params<OwnerQuery>,
+) -> Result<Response, Problem> {
+    api.allows(model::Role::User, "download datasets")?;
+    let wanted: DatasetRef = name?.0.parse().map_err(invalid)?;
+    let user = user(query, &*api, &app)?;
+    let (id, tree, path) = datasets::open(&*api, &wanted, user, Consistency::Linearizable).await?;
+    let permit = app.transfer_permit()?;
+    let source = Source::stored(&tree, tree.select(&path).await?, None);
+    let file = path.file_name().unwrap_or_default().into();
+    let placement = Placement { file, ..Placement::default() };
+    let bytes = artifacts::archive(stream::iter([Ok(source)]).boxed(), placement, None);
+    artifacts::respond(bytes, format!("{}.tar", id.name).as_bytes(), None, permit).await
+}
+
+/// Returns the user whose datasets the request means.
+fn user(query: OwnerQuery, api: &dyn Api, app: &AppState) -> Result<SecretOwner, Problem> {
+    let SecretOwner { user, explicit } = query.owner(app)?;
+    Ok(SecretOwner { user: api.restricted_user().filter(|_| !explicit).unwrap_or(user), explicit })
 }
 
 fn invalid(error: ParseIdError) -> Problem {

@@ -137,7 +137,7 @@ impl FromRequestParts<AppState> for Target {
         let Caller(api) = Caller::from_request_parts(parts, app).await?;
         let Query(query) = Query::<BTreeMap<String, String>>::try_from_uri(&parts.uri)?;
         let user = query.get(DEFAULT_USER).map(|it| parse_user(it)).transpose()?;
-        let user = user.unwrap_or_else(|| app.entrance.default_user());
+        let user = api.restricted_user().or(user).unwrap_or_else(|| app.entrance.default_user());
         let unique = match (parts.method.as_str(), parts.uri.path().split('/').nth(4)) {
             ("GET" | "HEAD", _) | (_, Some("rerun")) => Unique::No,
             ("PATCH", None) | (_, Some("cancel" | "hold" | "release")) => Unique::AmongUnfinished,

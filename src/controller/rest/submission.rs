@@ -205,7 +205,8 @@ pub(super) async fn rerun(
     query.user.get_or_insert_with(|| original.job.user.to_string());
     let has_new_files = changes.remote.files.is_some();
     let stored =
-        spec::Checkpoints::list(&*api, target.job(), rerun, Consistency::Linearizable).await?;
+        spec::Checkpoints::list(&*api, target.job(), rerun, resume, Consistency::Linearizable)
+            .await?;
     let separated = rerun.separate_checkpoints(&mut changes, key(&headers)?);
     let mut warnings = Vec::from_iter(stored.unused().or(separated).filter(|_| !resume));
     let mut draft = rerun.draft(changes).map_err(invalid)?;

@@ -29,6 +29,10 @@ pub struct Builder {
     first_points: BTreeMap<Key, (f64, f64)>,
     curves: BTreeMap<Key, Curve>,
     has_omitted: bool,
+    /// The epoch and the step of the last line that had both.
+    position: Option<(f64, f64)>,
+    /// Whether the step has gone back in a new epoch, which a resumed run does not do.
+    has_steps_per_epoch: bool,
 }
 
 /// Returns the path of the file with the attempt's [encoded](TaskCurves::encode) curves. It exists only if there are any.
@@ -52,6 +56,10 @@ impl Builder {
         let values = values.into_iter().map(|(name, it)| (mask(name), it.map(mask))).into_map();
         self.objects += 1;
         let (axis, step) = step_of(&values).unwrap_or((LINE_AXIS, self.objects as f64));
+        if let Some(epoch) = values.get("epoch").and_then(|it| float(it.as_deref()?)) {
+            let last = self.position.replace((epoch, step));
+            self.has_steps_per_epoch |= last.is_some_and(|it| epoch > it.0 && step < it.1);
+        }
         for (name, text) in values {
             if let Some(value) = text.as_deref().and_then(float).filter(|_| name != axis) {
                 self.add_point((name.clone(), axis), step, value);
@@ -80,6 +88,9 @@ impl Builder {
                 "some curves are left out: a task has at most {MAX_CURVES}, whose names have at most {MAX_NAME_BYTES} bytes"
             )
         });
+        let error = error.or(self.has_steps_per_epoch.then(|| {
+            String::from("the step starts again in each epoch, so each epoch replaces earlier points; add a `global_step` to each line")
+        }));
         TaskCurves {
             curves: self.curves.values().cloned().collect(),
             error,
@@ -177,6 +188,24 @@ mod tests {
             };
             let curves = build(&lines.replace('|', "\n")).curves().curves;
             assert_eq!(Vec::from_iter(curves.iter().map(describe)).join("; "), expected, "{lines}");
+        }
+    }
+
+    #[test]
+    fn steps_that_restart_in_each_epoch_are_reported_but_a_resumed_run_is_not() {
+        for (positions, is_reported) in [
+            ([(0, 1), (0, 2), (1, 1), (1, 2)], true),
+            ([(0, 1), (0, 2), (1, 3), (1, 4)], false),
+            ([(0, 1), (1, 2), (0, 1), (1, 2)], false),
+            ([(0, 1), (0, 2), (0, 1), (1, 1)], false),
+        ] {
+            let lines = positions
+                .map(|(epoch, step)| format!("{{\"epoch\": {epoch}, \"step\": {step}}}\n"));
+            assert_eq!(
+                build(&lines.concat()).curves().error.is_some(),
+                is_reported,
+                "{positions:?}"
+            );
         }
     }
 

@@ -203,7 +203,10 @@ impl Members {
         let failed = self.ends.iter().find(|end| end.ended == *ended).and_then(|end| end.rank);
         let member = self.all.iter().find(|member| member.rank == failed).or(self.all.first())?;
         let (printed, length) = member.output.last_bytes(tail::SCAN_BYTES).ok()?;
-        tail::extract(&printed, Bytes(length), member.rank)
+        match ended {
+            Ended::Exit(1..) => tail::extract_with_error(&printed, Bytes(length), member.rank),
+            _ => tail::extract(&printed, Bytes(length), member.rank),
+        }
     }
 
     /// Signals the process group of each running main process.

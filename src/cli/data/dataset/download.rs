@@ -3,7 +3,7 @@
 use std::{
     fs,
     io::Read,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -16,9 +16,9 @@ use tokio::{sync::oneshot, time::timeout};
 
 use crate::context::signals::{Signals, killed_by};
 use crate::{Failure, Session, screen::progress, setup::whoami};
-use drigs_client::api::{SecretOwner, blob::Scope};
-use drigs_client::blob::{self, Download, Entry, Extractor, Limits, Sink, Tree};
-use drigs_core::model::{Bytes, Dataset, DatasetRef, DatasetSource};
+use drigs_client::api::{SecretOwner, datasets};
+use drigs_client::blob::{self, Download, Entry, Extractor, Limits, Sink};
+use drigs_core::model::{Bytes, DatasetRef};
 
 /// How long an interrupted download may take to remove its temporary files.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,18 +33,14 @@ struct Contents {
 pub async fn run(
     wanted: DatasetRef,
     dir: Option<PathBuf>,
-    owner: SecretOwner,
+    mut owner: SecretOwner,
     session: &mut Session<'_>,
 ) -> Result<(), Failure> {
-    let Dataset { id, source, .. } = find(&wanted, owner, session).await?;
-    let DatasetSource::Stored { tree, path } = &source else {
-        return Err(Failure::failed(format!(
-            "only workers have the files of dataset {id} ({source}); submit a job with `--dataset {wanted}=data` that copies them to its artifacts"
-        )));
-    };
-    let store = session.api.blobs().chunks(Scope::User(Some(id.owner.clone())));
-    let tree = Tree::open(&store, tree.root).await?;
-    let selection = tree.select(Path::new(path)).await?;
+    if !owner.explicit {
+        owner.user = whoami::fetch(session).await?.job_owner;
+    }
+    let (id, tree, path) = datasets::open(session.api, &wanted, owner, session.consistency).await?;
+    let selection = tree.select(&path).await?;
     let base = selection.path.parent().filter(|_| selection.is_file).unwrap_or(&selection.path);
 
     let dir = dir.unwrap_or_else(|| PathBuf::from(&id.name));
@@ -72,29 +68,6 @@ pub async fn run(
     session.screen.report(
         &json!({ "dataset": dataset, "done": "downloaded", "path": dir, "size_bytes": size }),
     )
-}
-
-/// Returns the wanted version, or the newest that the user may use.
-async fn find(
-    wanted: &DatasetRef,
-    user: SecretOwner,
-    session: &Session<'_>,
-) -> Result<Dataset, Failure> {
-    let me =
-        if user.explicit { user.user.clone() } else { whoami::fetch(session).await?.job_owner };
-    let owner = wanted.owner.as_ref().unwrap_or(&me);
-    let all = session.api.datasets(user, session.consistency).await?.into_iter();
-    let versions = all.filter(|it| it.id.owner == *owner && it.id.name == wanted.name);
-    let versions =
-        versions.filter(|it| wanted.version.is_none_or(|number| number == it.id.version));
-    versions.max_by_key(|it| it.id.version).ok_or_else(|| {
-        Failure::not_found(match *owner == me {
-            true => format!("you have no dataset `{wanted}`; see `drigs dataset list`"),
-            false => format!(
-                "dataset `{wanted}` is private, or does not exist; {owner} can share a version with `drigs dataset create --shared`"
-            ),
-        })
-    })
 }
 
 impl Contents {

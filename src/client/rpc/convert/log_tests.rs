@@ -1,6 +1,7 @@
 //! Golden files for every command, because Raft log entries must stay readable by all later versions.
 
 mod samples;
+mod specs;
 
 use std::{fs, path::PathBuf};
 

@@ -261,10 +261,17 @@ impl JobQueries {
         });
         explanation.lines.extend(self.sessions.activities(job, index));
         explanation.lines.extend(warning.map(|it| format!("{WARNING_PREFIX}{it}")));
-        if let (TaskState::Failed, Some((task, name))) = (explanation.state, failed) {
-            // If the store cannot be read, the rest of the explanation is still useful.
-            let excerpt = failure_excerpt(&self.replica.raft, task, name).await;
-            explanation.lines.extend(excerpt.unwrap_or_default());
+        // If the store cannot be read, the rest of the explanation is still useful.
+        if let (TaskState::Failed, Some((task, name))) = (explanation.state, failed)
+            && let Ok(Some((ending, lines))) = failure_excerpt(&self.replica.raft, task, name).await
+        {
+            // The state in memory has only a job's first failure.
+            if explanation.ended.is_none() {
+                explanation.ended = Some(ending.reason);
+                explanation.lines.retain(|it| !it.starts_with("finished;"));
+                explanation.lines.insert(0, format!("finished: {ending}"));
+            }
+            explanation.lines.extend(lines);
         }
         if explanation.state == TaskState::Cancelled {
             let line = Box::pin(self.events.who_cancelled(target, self.replica.clock.now())).await;

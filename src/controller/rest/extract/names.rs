@@ -1,10 +1,8 @@
 //! Finds the job that a name in a request's path stands for. Only the caller's own jobs with exactly that name count.
 
 use super::Problem;
-use drigs_client::api::{
-    Api, ApiError, Consistency, ErrorKind, JobFilter, TargetRef, records::RecordFilter,
-};
-use drigs_core::model::{JobId, TaskId, Timestamp};
+use drigs_client::api::{Api, ApiError, Consistency, ErrorKind, JobFilter, TargetRef};
+use drigs_core::model::{JobId, TaskId};
 
 /// The most IDs that the error for an ambiguous name lists.
 const MAX_LISTED: usize = 5;
@@ -17,24 +15,23 @@ pub(super) enum Unique {
     AmongAll,
 }
 
-/// Returns the job named `text`. `NAME.3` is also a task of job `NAME`. An admin's own jobs are those of `admin_as`.
+/// Returns the job of `owner` that is named `text`. `NAME.3` is also a task of job `NAME`.
 pub(super) async fn resolve(
     api: &dyn Api,
     text: &str,
-    admin_as: &str,
+    owner: &str,
     unique: Unique,
 ) -> Result<TargetRef, Problem> {
     let task =
         text.rsplit_once('.').and_then(|(name, index)| Some((name, Some(index.parse().ok()?))));
     let mut found = Vec::new();
     for (name, index) in [(text, None)].into_iter().chain(task) {
-        let Some(owner) = owner(api, name, admin_as).await? else { continue };
         let mut jobs = Vec::new();
         if found.is_empty() {
-            jobs = find(api, name, &owner, true, 1).await?;
+            jobs = find(api, name, owner, true, 1).await?;
         }
         if unique != Unique::No {
-            jobs.extend(find(api, name, &owner, unique == Unique::AmongAll, MAX_LISTED).await?);
+            jobs.extend(find(api, name, owner, unique == Unique::AmongAll, MAX_LISTED).await?);
             jobs.dedup();
         }
         let target =
@@ -54,22 +51,6 @@ pub(super) async fn resolve(
             Err(Problem::new(ErrorKind::Conflict, detail).with_reason("AMBIGUOUS_NAME"))
         }
     }
-}
-
-/// Returns the user whom the caller submits as, if a job of theirs has `part` in its name.
-async fn owner(api: &dyn Api, part: &str, admin_as: &str) -> Result<Option<String>, ApiError> {
-    let filter = RecordFilter {
-        user: Some(admin_as.to_owned()),
-        own: true,
-        name: Some(part.to_owned()),
-        finished_since: Some(Timestamp(0)),
-        archived: true,
-        limit: 1,
-        brief: true,
-        ..RecordFilter::default()
-    };
-    let page = api.records(filter, Consistency::Linearizable).await?;
-    Ok(page.jobs.first().map(|job| job.user.to_string()))
 }
 
 /// Returns the newest `wanted` jobs with exactly this name and owner. Includes finished jobs only with `finished`.

@@ -1,5 +1,6 @@
 //! Extracts the log tail that is reported with an attempt's result: the last lines of output, as a terminal would show them.
 
+use drigs_client::last_error::{self, GAP};
 use drigs_core::model::{Bytes, Tail};
 
 /// How many bytes are read from the end of a job's output to find its last lines. Much more than is shown, because a progress bar
@@ -14,8 +15,27 @@ pub fn extract(printed: &[u8], length: Bytes, rank: Option<u32>) -> Option<Tail>
     if let (true, Ok(text)) = (is_whole, str::from_utf8(printed)) {
         return tail(text.to_owned());
     }
+    tail(last_lines(&String::from_utf8_lossy(printed), Tail::MAX_LEN))
+}
+
+/// Like [`extract`], for a program that has failed. If later output, such as a launcher's report, has pushed the program's error
+/// out of the last lines, they start with that error.
+pub fn extract_with_error(printed: &[u8], length: Bytes, rank: Option<u32>) -> Option<Tail> {
+    let mut tail = extract(printed, length, rank)?;
     let text = String::from_utf8_lossy(printed);
-    let mut space = Tail::MAX_LEN;
+    let error =
+        last_error::find(&text).filter(|it| last_error::find(&tail.text).as_ref() != Some(it));
+    if let Some(error) = error.filter(|_| !tail.is_whole()) {
+        // One more character tells the leader that the error is cut.
+        let error = String::from_iter(error.chars().take(last_error::MAX_CHARS + 1));
+        let start = format!("{error}\n{GAP}\n");
+        tail.text = format!("{start}{}", last_lines(&text, Tail::MAX_LEN - start.len()));
+    }
+    Some(tail)
+}
+
+/// Returns the last visible lines that fit in `space` bytes.
+fn last_lines(text: &str, mut space: usize) -> String {
     let mut lines = Vec::new();
     for line in text.lines().rev().map(visible) {
         let length = line.len() + 1;
@@ -27,7 +47,7 @@ pub fn extract(printed: &[u8], length: Bytes, rank: Option<u32>) -> Option<Tail>
         space -= length;
         lines.push(line.to_owned());
     }
-    tail(lines.into_iter().rev().map(|line| line + "\n").collect())
+    lines.into_iter().rev().map(|line| line + "\n").collect()
 }
 
 /// Returns the part of `line` after the last carriage return.
@@ -66,6 +86,29 @@ mod tests {
         let kept = text(&lines, lines.len() as u64).unwrap();
         assert!(kept.len() <= Tail::MAX_LEN && kept.len() > Tail::MAX_LEN - 10, "{}", kept.len());
         assert!(lines.ends_with(&kept) && kept.starts_with("line "), "{kept}");
+    }
+
+    /// Facico/Chinese-Vicuna#113: a launcher's report hid the cause.
+    #[test]
+    fn an_error_outlasts_any_amount_of_later_output_that_is_scanned() {
+        let traceback = "Traceback (most recent call last):\n  File \"a.py\", line 1\n";
+        for error in
+            ["KeyError: 3", "__main__.NoData: empty", &format!("ValueError: {}", "𝄞".repeat(600))]
+        {
+            for lines in (0..1200).step_by(7) {
+                let printed = format!("{traceback}{error}\n{}", "a report\n".repeat(lines));
+                let length = Bytes(printed.len() as u64);
+                let kept = extract_with_error(printed.as_bytes(), length, None).unwrap().text;
+                let found = last_error::find(&kept).unwrap();
+                assert!(error.starts_with(&found) && found.len() >= error.len().min(200), "{kept}");
+                assert!(
+                    kept.len() <= Tail::MAX_LEN && kept.ends_with(&printed[printed.len() - 9..])
+                );
+            }
+        }
+        let plain = "a report\n".repeat(1000);
+        let (printed, length) = (plain.as_bytes(), Bytes(9000));
+        assert_eq!(extract_with_error(printed, length, None), extract(printed, length, None));
     }
 
     #[test]
