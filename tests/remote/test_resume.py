@@ -76,7 +76,8 @@ class Resume(ProjectTest):
         self.assertNotIn("checkpoint", self.cluster.drigs("rerun", plain, "--dry-run").stderr)
 
     def test_results_alone_are_not_called_a_checkpoint(self):
-        script = "mkdir out; touch out/log; echo 0 >$DRIGS_RESULTS_FILE; [ {saves} = no ] || echo 1 >$DRIGS_CHECKPOINT_DIR/last.ckpt"
+        """DigitalPhonetics/IMS-Toucan#89, open-mmlab/mmdetection#272 and acids-ircam/RAVE#122: a run started again, unannounced."""
+        script = "mkdir out; touch out/log; echo {} >$DRIGS_RESULTS_FILE; [ $saves = no ] || echo 1 >$DRIGS_CHECKPOINT_DIR/last.ckpt"
         self.write({"early.sh": ""})
         sweep = self.cluster.submit(*SAVES, "--sweep", "saves=no,yes", *sh(f"{script}; python3 -c 'dict()[3]'"))
         self.finish(sweep, "FAILED")

@@ -250,7 +250,7 @@ class Scripting(unittest.TestCase):
             return {str(it.relative_to(path)): it.read_text() for it in path.rglob("*") if it.is_file()}
 
         def client(token: str) -> Any:
-            return drigs.Client(self.lab.controllers[0].url, token)
+            return drigs.Client(self.lab.url, token)
 
         self.produce("mkdir -p out/a; echo rows >out/a/rows; echo secret >out/key; ln -s a/rows out/link", "-J", "maker")
         everything = {"a/rows": "rows\n", "key": "secret\n", "link": "rows\n"}

@@ -65,7 +65,16 @@ impl SpecFlags {
     /// Parses the flags on one directive line of a job script, such as `#DRIGS --gpus 2`. `span` is the line's location, for
     /// errors.
     pub fn from_directive(words: &[String], span: &Span) -> Result<SpecFlags, InputError> {
-        add_flags(Command::new("drigs").no_binary_name(true).disable_help_flag(true), false)
+        SpecFlags::parse(words, span, false)
+    }
+
+    /// Like [`Self::from_directive`]. With `allows_names`, the flags may name jobs.
+    pub(super) fn parse(
+        words: &[String],
+        span: &Span,
+        allows_names: bool,
+    ) -> Result<SpecFlags, InputError> {
+        add_flags(Command::new("drigs").no_binary_name(true).disable_help_flag(true), allows_names)
             .try_get_matches_from(words)
             .and_then(|matches| Self::from_arg_matches(&matches))
             .map_err(|error| span.error(one_line_error(&error)))

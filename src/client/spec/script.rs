@@ -98,7 +98,7 @@ fn read(
         let words = if let Some(rest) = drigs_directive(line) {
             let words = shlex::split(rest).ok_or_else(|| span.error("unclosed quote"))?;
             count(words.len())?;
-            let warnings = SpecFlags::from_directive(&words, &span)?.warnings().into_iter();
+            let warnings = SpecFlags::parse(&words, &span, ids.is_some())?.warnings().into_iter();
             script.warnings.extend(warnings.map(|warning| format!("{span}: {warning}")));
             words
         } else if let Some(mut directive) = Directive::parse(line, &span, Mode::Drigs)? {
@@ -108,10 +108,10 @@ fn read(
         } else {
             continue;
         };
-        let mut flags = SpecFlags::from_directive(&words, &span)?;
-        if let Some(ids) = ids.as_mut().filter(|_| drigs_directive(line).is_some()) {
-            flags = flags.with_ids(ids);
-        }
+        let flags = match ids.as_mut().filter(|_| drigs_directive(line).is_some()) {
+            Some(ids) => SpecFlags::parse(&words, &span, true)?.with_ids(ids),
+            None => SpecFlags::from_directive(&words, &span)?,
+        };
         let at = |flag: &'static str| Span::new(format!("{span}: {flag}"));
         // As in Slurm, a later directive overrides an earlier one.
         script.draft = flags.into_draft(environment, at)?.over(script.draft);
