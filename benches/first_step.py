@@ -20,12 +20,15 @@ from functools import partial
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/support"))
+import caching_index
 from drigs_testing import DRIGS, Lab
 
 TRANSFORMERS = "torch transformers"
 PACKAGES = {"sklearn": "scikit-learn", "jax": "jax", "transformers": TRANSFORMERS, "compile": TRANSFORMERS, "sweep": "torch numpy"}
 TASKS, TASK_SECONDS = 24, 20
 TIMEOUT = 3600
+#: uv's cache depends on the URL of the index, so the port is the same in each run.
+INDEX_PORT = 18432
 #: A task's start, the start and the end of its training loop, and its end.
 Times = tuple[float, ...]
 
@@ -67,14 +70,13 @@ def prepare(root: Path, packages: list[str], is_locked: bool) -> Path:
     return project
 
 
-def measure(work: str, project: Path, labs: dict[str, Lab], runs: int, gpus: int, is_cached: bool) -> bool:
+def measure(work: str, project: Path, labs: dict[str, tuple[Lab, list[str]]], runs: int, gpus: int) -> bool:
+    """`labs` has a lab and the flags of its jobs for each result."""
     ways: dict[str, Callable[[str, int], list[Times]]] = {"by hand": partial(by_hand, project, gpus=gpus)}
-    flags: list[str] = []
-    ways |= {name: partial(as_job, lab, project, flags=flags) for name, lab in labs.items()}
+    ways |= {name: partial(as_job, lab, project, flags=flags) for name, (lab, flags) in labs.items()}
     kind, tasks, length = ("torch", TASKS, TASK_SECONDS) if work == "sweep" else (work, 1, 0)
     for run in ways.values():
         run(f"python training.py {kind} 0", 1)
-    flags += ["-e", "UV_OFFLINE=1"] * is_cached
     os.sync()
     seconds: dict[str, list[float]] = {name: [] for name in ways}
     for number in range(runs):
@@ -86,7 +88,7 @@ def measure(work: str, project: Path, labs: dict[str, Lab], runs: int, gpus: int
     for name, median in medians.items():
         print(f"{work}, {name}: {median:.2f} s, ratio {median / medians['by hand']:.2f}; runs", *(f"{it:.2f}" for it in seconds[name]))
     print(f"{work}, limit: {limit:.2f} s", flush=True)
-    return medians["DRIGS"] <= limit
+    return all(medians[it] <= limit for it in labs if it != "baseline")
 
 
 def main() -> int:
@@ -95,7 +97,8 @@ def main() -> int:
     parser.add_argument("--runs", type=int, default=5, help="number of alternating rounds, after one that fills the caches")
     parser.add_argument("--gpus", type=int, default=8, help="number of simulated GPUs, and of shell loops")
     parser.add_argument("--lock", action="store_true", help="use uv.lock instead of requirements.txt")
-    parser.add_argument("--cached-index", action="store_true", help="reuse the index's answers, as uv does for ten minutes with PyPI")
+    indexes = "the machine's own, or a local one that adds PyPI's caching headers to its answers"
+    parser.add_argument("--index", nargs="+", choices=["direct", "caching"], default=["direct"], help=indexes)
     parser.add_argument("--baseline", type=Path, help="another release's program, which takes part in the first round")
     parser.add_argument("--dir", type=Path, help="a directory that keeps the labs and the environments for the next run")
     args = parser.parse_args()
@@ -108,10 +111,15 @@ def main() -> int:
         # A job with one CPU gets the same.
         os.environ["OMP_NUM_THREADS"] = "1"
         flags = ["--controllers", "1", "--workers", "1", "--cpus", args.gpus, "--gpus", f"simulated:{args.gpus}xH100"]
-        programs = {"DRIGS": DRIGS} | ({"baseline": args.baseline} if args.baseline else {})
-        labs = {name: stack.enter_context(Lab(*flags, program=it, directory=root / name)) for name, it in programs.items()}
+        lab, job_flags = stack.enter_context(Lab(*flags, program=DRIGS, directory=root / "DRIGS")), {"direct": list[str]()}
+        if "caching" in args.index:
+            job_flags["caching"] = ["-e", f"UV_DEFAULT_INDEX={stack.enter_context(caching_index.serve(INDEX_PORT))}"]
+        labs = {f"DRIGS, {it} index": (lab, job_flags[it]) for it in args.index}
+        if args.baseline:
+            baseline = stack.enter_context(Lab(*flags, program=args.baseline, directory=root / "baseline"))
+            labs["baseline"] = baseline, job_flags[args.index[0]]
         projects = ((it, prepare(root, PACKAGES[it].split(), args.lock)) for it in args.work)
-        results = [measure(work, project, labs, args.runs, args.gpus, args.cached_index) for work, project in projects]
+        results = [measure(work, project, labs, args.runs, args.gpus) for work, project in projects]
     return 0 if all(results) else 1
 
 
