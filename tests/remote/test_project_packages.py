@@ -132,6 +132,8 @@ class Packages(RealToolsTest):
         hint = "left out `corpus` .*--files corpus.*--dataset"
         self.assertRegex(self.cluster.error("run", "--files", ".", "--", "cat", "corpus/a"), hint)
         self.cluster.drigs("run", "--files", ".", "--files", "corpus", "--", "cat", "corpus/a")
+        listed = self.cluster.drigs("submit", "--dry-run", "--project", "--with", "base", "--", "true").stderr
+        self.assertIn("ignore rules exclude `corpus`, `logs` from the upload", listed)
         innocent = self.cluster.error("run", "--files", ".", "--", "python3", "-c", "corpus = []; corpus[1]")
         self.assertIn("EXIT 1 (IndexError: list index out of range)", innocent)
         self.assertEqual(next(self.client.jobs(spec=True)).spec.more["files_left_out"], ["corpus", "logs"])

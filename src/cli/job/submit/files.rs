@@ -198,6 +198,14 @@ impl Upload {
     ) -> Result<(), Failure> {
         if let Some(note) = &self.note {
             session.screen.note(format!("drigs: {note}"));
+            // A failure gets a hint only if its error names such a path.
+            if let names @ [_, ..] = &request.spec.project().left_out[..] {
+                let shown = names[..names.len().min(MAX_WARNINGS)].join("`, `");
+                let more = if names.len() > MAX_WARNINGS { " and more" } else { "" };
+                session
+                    .screen
+                    .note(format!("drigs: ignore rules exclude `{shown}`{more} from the upload"));
+            }
         }
         for warning in &self.warnings {
             session.screen.note(format!("drigs: warning: {}", self.span.error(warning)));
