@@ -269,6 +269,8 @@ class Scripting(unittest.TestCase):
         self.lab.drigs("dataset", "create", "all", "--command", "true")
         self.assertEqual([download(it, self.bob) for it in ("ann/all@1", "ann/all")], [everything, {"large": large}])
         self.assertIn("only workers have", self.lab.error("dataset", "download", "all"))
+        with self.assertRaisesRegex(drigs.Conflict, "only workers have"):
+            client(self.ann).download_dataset("all", self.dir)
         self.lab.drigs("dataset", "download", "all@1")
         self.assertEqual(sorted(os.listdir(self.dir / "all")), ["a", "key", "link"])
 

@@ -19,11 +19,11 @@ use super::{
     submission,
 };
 use drigs_client::api::{
-    Api, Consistency, Method, SecretOwner,
+    Api, Consistency, ErrorKind, Method, SecretOwner,
     datasets::{self, from_artifacts},
     json::rfc3339,
 };
-use drigs_client::blob::{Placement, Source};
+use drigs_client::blob::{self, Placement, Source};
 use drigs_client::spec;
 use drigs_core::model::{self, DatasetRef, DatasetSource, NewDataset, ParseIdError};
 
@@ -136,7 +136,7 @@ async fn delete_dataset(
 /// Download the files of a stored dataset as a tar archive.
 #[utoipa::path(get, path = "/v1/datasets/{name}/download", tag = "datasets",
     params(OwnerQuery, ("name" = String, Path, description = "NAME or NAME@VERSION. For a shared dataset, start with its owner and %2F",
-        pattern = "^[a-z0-9][a-z0-9_%/@-]{0,127}$")),
+        pattern = "^([a-z][a-z0-9._-]{0,31}/)?[a-z0-9][a-z0-9_-]{0,62}(@[1-9][0-9]{0,8})?$")),
     responses((status = 200, description = "A tar archive of the dataset", content((Binary = "application/x-tar"))), Problem))]
 async fn download_dataset(
     State(app): State<AppState>,
@@ -145,9 +145,16 @@ async fn download_dataset(
     Params(query): Params<OwnerQuery>,
 ) -> Result<Response, Problem> {
     api.allows(model::Role::User, "download datasets")?;
-    let wanted: DatasetRef = name?.0.parse().map_err(invalid)?;
+    let unknown = |error: ParseIdError| Problem::new(ErrorKind::NotFound, error.to_string());
+    let wanted: DatasetRef = name?.0.parse().map_err(unknown)?;
     let user = user(query, &*api, &app)?;
-    let (id, tree, path) = datasets::open(&*api, &wanted, user, Consistency::Linearizable).await?;
+    let (id, tree, path) = match datasets::open(&*api, &wanted, user, Consistency::Linearizable)
+        .await
+    {
+        // The request is valid, but only workers have the files.
+        Err(blob::Error::Refused(detail)) => return Err(Problem::new(ErrorKind::Conflict, detail)),
+        opened => opened?,
+    };
     let permit = app.transfer_permit()?;
     let source = Source::stored(&tree, tree.select(&path).await?, None);
     let file = path.file_name().unwrap_or_default().into();
