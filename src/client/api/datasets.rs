@@ -13,7 +13,7 @@ use drigs_core::model::{
 /// Finds the wanted version, or the newest that `user` may use. Returns its tree, and the dataset's path in that.
 ///
 /// # Errors
-/// There is no such version, it is private, or only workers have its files.
+/// The dataset version does not exist, is private, or is stored only on workers.
 pub async fn open(
     api: &dyn Api,
     wanted: &DatasetRef,

@@ -122,7 +122,7 @@ impl Checkpoints {
     }
 }
 
-/// Returns `task` if its tree has a file besides those that DRIGS adds.
+/// Returns `task` if its snapshot has a checkpoint file. DRIGS stores artifacts and results under names that start with `.drigs-`.
 async fn has_saved(
     store: Arc<dyn ChunkStore>,
     (task, root): (u32, BlobHash),

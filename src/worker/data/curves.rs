@@ -31,7 +31,7 @@ pub struct Builder {
     has_omitted: bool,
     /// The epoch and the step of the last line that had both.
     position: Option<(f64, f64)>,
-    /// Whether the step has gone back in a new epoch, which a resumed run does not do.
+    /// Whether a line had a higher epoch but a lower step than the one before it, so the program counts steps within each epoch.
     has_steps_per_epoch: bool,
 }
 

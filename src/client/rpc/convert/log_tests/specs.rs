@@ -1,4 +1,4 @@
-//! The job specifications of the samples.
+//! The job specifications that the sample Raft commands submit.
 
 use std::collections::BTreeMap;
 
