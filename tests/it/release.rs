@@ -10,6 +10,9 @@ mod rust_client_36a32717;
 #[path = "../releases/3716d08/clients/rust_client.rs"]
 mod rust_client_3716d08;
 #[allow(deprecated)]
+#[path = "../releases/9044bca7/clients/rust_client.rs"]
+mod rust_client_9044bca7;
+#[allow(deprecated)]
 #[path = "../releases/9a5ebef8/clients/rust_client.rs"]
 mod rust_client_9a5ebef8;
 #[allow(deprecated)]
@@ -21,6 +24,9 @@ mod rust_surface_36a32717;
 #[allow(deprecated)]
 #[path = "../releases/3716d08/surface.rs"]
 mod rust_surface_3716d08;
+#[allow(deprecated)]
+#[path = "../releases/9044bca7/surface.rs"]
+mod rust_surface_9044bca7;
 #[allow(deprecated)]
 #[path = "../releases/9a5ebef8/surface.rs"]
 mod rust_surface_9a5ebef8;
@@ -107,22 +113,52 @@ const RELEASES: &[Release] = &[
         level: 20,
         lowest_client_level: 20,
         run_rust_client: |lab| lab.wait(rust_client_2d8b398e::run(&lab.controllers, &lab.token)),
-        check_controller_data: |cluster| {
-            check_datasets_and_results(cluster);
-            check_nested_results(cluster, 5);
-            // Job 6 failed after a snapshot, from which its next attempt gets the artifact.
-            cluster.run("requeue 6");
-            cluster.wait_for_status(6, "COMPLETED");
-            assert_eq!(cluster.run("cp 6:out/log -"), "step\nstep\n");
-            // Job 7 has a project's options.
-            assert!(cluster.run("inspect 7 -o json").contains("six"));
-        },
+        check_controller_data: check_snapshot_and_project,
         check_worker_data: |cluster| {
             check_repeated_job_and_cached_dataset(cluster);
             check_nested_results(cluster, 3);
         },
     },
+    Release {
+        commit: "9044bca7",
+        level: 25,
+        lowest_client_level: 25,
+        run_rust_client: |lab| lab.wait(rust_client_9044bca7::run(&lab.controllers, &lab.token)),
+        check_controller_data: |cluster| {
+            check_snapshot_and_project(cluster);
+            // Job 8 has a name, a curve and a grant. Job 9 is held, and continues it.
+            assert_eq!(count_curve_points(cluster, 8), 3);
+            let job: Value = serde_json::from_str(&cluster.run("inspect 8 -o json")).unwrap();
+            assert_eq!(job["readers"][0], "*");
+            cluster.run("release 9");
+            cluster.wait_for_status(9, "COMPLETED");
+            assert_eq!(count_curve_points(cluster, 9), 6);
+            assert_eq!(cluster.run("cp --checkpoint 9:step-6.txt -"), "6\n");
+        },
+        check_worker_data: |cluster| {
+            check_repeated_job_and_cached_dataset(cluster);
+            check_nested_results(cluster, 3);
+            // Job 6 ended while the agent was down, so only the worker has its curve.
+            cluster.wait_for_status(6, "COMPLETED");
+            assert_eq!(count_curve_points(cluster, 6), 3);
+        },
+    },
 ];
+
+fn check_snapshot_and_project(cluster: &Installation) {
+    check_datasets_and_results(cluster);
+    check_nested_results(cluster, 5);
+    // Job 6 failed after a snapshot, from which its next attempt gets the artifact.
+    cluster.run("requeue 6");
+    cluster.wait_for_status(6, "COMPLETED");
+    assert_eq!(cluster.run("cp 6:out/log -"), "step\nstep\n");
+    // Job 7 has a project's options.
+    assert!(cluster.run("inspect 7 -o json").contains("six"));
+}
+
+fn count_curve_points(cluster: &Installation, job: u32) -> usize {
+    cluster.run(&format!("results {job} --curves -o csv")).lines().skip(1).count()
+}
 
 fn check_datasets_and_results(cluster: &Installation) {
     assert_eq!(cluster.run("cp 1:out/model -"), count_to(100_000));

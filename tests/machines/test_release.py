@@ -4,7 +4,7 @@ import json
 import shutil
 
 from drigs_testing import ROOT, wait_for
-from drigs_testing.machines import DIR, MachinesTest
+from drigs_testing.machines import DIR, Machine, MachinesTest
 
 MODEL = "".join(f"{it}\n" for it in range(1, 100_001))
 ANN = {"HOME": "/var/lib/home/pat/ann"}
@@ -94,15 +94,15 @@ class Release9a5ebef8(ReleaseTests, MachinesTest):
 
 class Release2d8b398e(ReleaseTests, MachinesTest):
     commit, running_job = "2d8b398e", 1_000_001
+    cluster_id = "3ed32d63-504c-4c9d-a2c7-1afd222a140a"
 
     def check_machine(self, machine):
         self.assertTrue(machine.json("settings")["protection"])
         self.assertEqual(machine.json("inspect", 6)["user"], "bob (removed)")
         # The cluster was restored once. Its lineage continues, and the data that the restore replaced stays.
-        cluster_id = "3ed32d63-504c-4c9d-a2c7-1afd222a140a"
         lineage = json.loads((machine.dir / "controller-config/lineage.json").read_text())["current"]
-        self.assertEqual((lineage["cluster_id"], lineage["rebuilds"]), (cluster_id, 1))
-        self.assertEqual(machine.json("cluster", "status")["cluster_id"], cluster_id)
+        self.assertEqual((lineage["cluster_id"], lineage["rebuilds"]), (self.cluster_id, 1))
+        self.assertEqual(machine.json("cluster", "status")["cluster_id"], self.cluster_id)
         self.assertEqual(len(list(machine.dir.glob("set-aside/*/controller/log.db"))), 1)
 
     def check_backup(self, machine):
@@ -112,3 +112,25 @@ class Release2d8b398e(ReleaseTests, MachinesTest):
         machine.wait_for_state(6, "COMPLETED")
         self.assertEqual(machine.drigs("cp", "6:out/log", "-").stdout, "step\nstep\n")
         self.assertEqual(machine.json("inspect", 7)["spec"]["project"]["environment"]["with"], ["six"])
+
+
+class Release9044bca7(Release2d8b398e):
+    commit, cluster_id = "9044bca7", "01980ea4-0dca-4d79-9ed7-13afc36a7147"
+
+    def check_machine(self, machine: Machine) -> None:
+        super().check_machine(machine)
+        self.check_shared_run(machine, 7)
+        # Eve's login was revoked after the backup from which the cluster was restored.
+        self.assertIn("no longer accepts your login", machine.error("whoami", env={"HOME": "/var/lib/home/pat/eve"}))
+
+    def check_backup(self, machine: Machine) -> None:
+        super().check_backup(machine)
+        self.check_shared_run(machine, 8)
+
+    def check_shared_run(self, machine: Machine, job: int) -> None:
+        """Checks a job with a curve that ann may read. The next job is held, and continues it."""
+        self.assertEqual(machine.json("results", job, "--curves", env=ANN)[0]["curves"][0]["steps"], [1, 2, 3])
+        machine.drigs("release", job + 1)
+        machine.wait_for_state(job + 1, "COMPLETED")
+        self.assertEqual(machine.json("results", job + 1, "--curves")[0]["curves"][0]["steps"], [1, 2, 3, 4, 5, 6])
+        self.assertEqual(machine.drigs("cp", "--checkpoint", f"{job + 1}:step-6.txt", "-").stdout, "6\n")

@@ -205,6 +205,18 @@ class ControllerWithProtection(ControllerWithDatasets):
         self.assertEqual([(it["user"], it["status"]) for it in cluster.json("jobs", job)], [("bob (removed)", "CANCELLED")])
 
 
+class ControllerWithResume(ControllerWithProtection):
+    def test_a_reader_sees_the_curve_of_a_resumed_job(self) -> None:
+        cluster = self.cluster
+        script = """step=$((${DRIGS_RESTORE_STEP:-0} + 1)); echo weights >$DRIGS_CHECKPOINT_DIR/step-$step.bin
+            printf '{"step": %s, "loss": 1}\\n' $step >>$DRIGS_RESULTS_FILE"""
+        first = cluster.submit("--wait", "--checkpoint-sync", "--", "sh", "-c", script)
+        second = cluster.json("rerun", first, "--resume", "--wait")["job_id"]
+        cluster.drigs("grant", second, "--everyone")
+        (task,) = cluster.json("results", second, "--curves", token=cluster.token("carol"))
+        self.assertEqual([it["steps"] for it in task["curves"]], [[1, 2]])
+
+
 class WorkerWithRunLease(FailoverTest):
     def start_job(self, controller_program=DRIGS, worker_program=DRIGS):
         """Starts a job on a worker that runs `worker_program`. A second worker is ready to take the job over."""
@@ -243,6 +255,7 @@ CASES = {
     "36a32717": (WorkerWithStreams, ControllerWithStreams, WorkerWithRunLease),
     "9a5ebef8": (WorkerWithDatasets, ControllerWithDatasets, WorkerWithRunLease),
     "2d8b398e": (WorkerWithProtection, ControllerWithProtection, WorkerWithRunLease),
+    "9044bca7": (WorkerWithProtection, ControllerWithResume, WorkerWithRunLease),
 }
 
 

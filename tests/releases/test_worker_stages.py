@@ -14,7 +14,7 @@ from drigs_testing import DRIGS, wait_for
 from stalling_proxy import StallingProxy
 
 # Earlier releases have no preparations, and keep their GPUs during uploads.
-RELEASE = "2d8b398e"
+RELEASES = ("2d8b398e", "9044bca7")
 GPU = ("-G", 1)
 # The array's earlier tasks are short, so the scheduler prefetches those behind the gated one.
 TASKS, GATED_TASK = 64, 60
@@ -222,4 +222,4 @@ class WorkerStages(unittest.TestCase):
 
 
 def load_tests(_loader, tests, _pattern):
-    return tests if os.environ.get("DRIGS_OLD_RELEASE", RELEASE) == RELEASE else unittest.TestSuite()
+    return tests if os.environ.get("DRIGS_OLD_RELEASE", RELEASES[-1]) in RELEASES else unittest.TestSuite()

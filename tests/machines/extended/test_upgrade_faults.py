@@ -24,7 +24,7 @@ from drigs_testing import DRIGS, ROOT, wait_for
 from drigs_testing.machines import Network
 
 # The feature level of each release that has machines, by commit, oldest first.
-LEVELS = {"9a5ebef8": 16, "2d8b398e": 20}
+LEVELS = {"9a5ebef8": 16, "2d8b398e": 20, "9044bca7": 25}
 RELEASE = os.environ.get("DRIGS_OLD_RELEASE", list(LEVELS)[-1])
 FIRST, LAST = map(int, os.environ.get("DRIGS_TEST_CUTS", "1-20").split("-"))
 LABS = os.environ.get("DRIGS_TEST_MACHINES", "a abc").split()
