@@ -3,14 +3,14 @@
 use std::{
     fs,
     io::ErrorKind,
-    net::{TcpListener, TcpStream},
+    net::{TcpListener, TcpStream, UdpSocket},
     time::Duration,
 };
 
 use test_support::{ports, wait::try_wait_until};
 use tokio::net::TcpSocket;
 
-use crate::lab::DRIGS;
+use crate::lab::{DRIGS, Lab};
 
 #[test]
 fn a_reserved_port_refuses_connections_until_a_server_listens() {
@@ -20,6 +20,17 @@ fn a_reserved_port_refuses_connections_until_a_server_listens() {
     assert_eq!(without_reuse.bind(address).unwrap_err().kind(), ErrorKind::AddrInUse);
     let _server = TcpListener::bind(address).unwrap();
     TcpStream::connect(address).unwrap();
+}
+
+#[test]
+fn a_killed_controllers_ports_stay_reserved() {
+    let mut lab = Lab::start(&["--workers", "0"]);
+    lab.kill("controller-1");
+    for flag in ["--listen", "--http"] {
+        // `drigs lab` takes a port only if this succeeds.
+        let claim = UdpSocket::bind(lab.flag("controller-1", flag));
+        assert_eq!(claim.unwrap_err().kind(), ErrorKind::AddrInUse);
+    }
 }
 
 #[test]

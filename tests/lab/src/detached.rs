@@ -12,7 +12,11 @@ use anyhow::{Context as _, ensure};
 use serde::Deserialize;
 
 use super::member::Member;
-use test_support::{ports::reserve_address, process::text};
+use test_support::{
+    ports::reserve_address,
+    process::text,
+    wait::{TIMEOUT, try_wait_until},
+};
 
 /// A running lab. Dropping it stops its processes and jobs.
 #[derive(Debug)]
@@ -71,8 +75,10 @@ impl Detached {
         let addresses =
             lab.members.values().flat_map(|it| ["--listen", "--http"].map(|flag| it.flag(flag)));
         for address in addresses.flatten() {
-            // Fails if another process holds the UDP port, which reserves it too.
-            lab.reservations.extend(UdpSocket::bind(address).ok());
+            // Another lab holds the UDP port for a moment when it tries this port. It gives up, because the controller listens.
+            try_wait_until(&format!("the UDP port {address} is free"), TIMEOUT, || {
+                UdpSocket::bind(address).map(|socket| lab.reservations.push(socket)).is_ok()
+            })?;
         }
         Ok(lab)
     }

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from .client import Client
 from .paths import DRIGS
+from .ports import reserve_lab_address
 from .waiting import wait_for
 
 
@@ -39,6 +40,9 @@ class Lab(Client):
             self.env.update(re.findall(r"export (\w+)=(.*)", (self.dir / "lab.env").read_text()))
             layout = json.loads((self.dir / "lab.json").read_text())
             self.controllers, self.workers = layout["controllers"], layout["workers"]
+            for controller in self.controllers:
+                for protocol in ("grpc", "http"):
+                    self.enter_context(reserve_lab_address(controller[protocol]))
             self.url, self.secret = self.env["DRIGS_URL"], self.env["DRIGS_TOKEN"]
         except BaseException:
             self.close()

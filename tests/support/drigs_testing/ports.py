@@ -3,6 +3,8 @@
 import contextlib
 import socket
 
+from .waiting import wait_for
+
 
 @contextlib.contextmanager
 def reserved_address():
@@ -16,3 +18,22 @@ def reserved_address():
         reservation.bind(("127.0.0.1", 0))
         host, port = reservation.getsockname()
         yield f"{host}:{port}"
+
+
+def reserve_lab_address(address: str) -> socket.socket:
+    """Keeps other labs off the `HOST:PORT` on which a lab's controller listens, also after it is killed, until the socket is closed.
+
+    `drigs lab` skips a port whose UDP port is bound. Another lab binds it for a moment when it tries the port.
+    """
+    host, port = address.split(":")
+    reservation = socket.socket(type=socket.SOCK_DGRAM)
+
+    def bind() -> bool:
+        try:
+            reservation.bind((host, int(port)))
+        except OSError:
+            return False
+        return True
+
+    wait_for(f"the UDP port {address} to be free", bind)
+    return reservation
