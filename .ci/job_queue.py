@@ -151,6 +151,8 @@ class Queue:
 
     def __init__(self, limits: Limits, logs: Path) -> None:
         self.results: dict[str, Result] = {}
+        # Called as soon as a job that has run has its result.
+        self.on_end: Callable[[Result], None] = lambda _: None
         self._limits, self._logs = limits, logs
         self._pending: list[Job] = []
         self._running: list[Running] = []
@@ -211,6 +213,7 @@ class Queue:
                     self._add(job.then(self.output(job)))
                 except JobError as error:
                     result.error = str(error)
+            self.on_end(result)
             verdict = f"FAILED ({result.error})" if result.error else "passed"
             self._print(f"== {job.name} {verdict} after {wall:.0f} s, {cpu:.0f} s of CPU time\n{self.output(job)}")
 

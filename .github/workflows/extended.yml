@@ -22,7 +22,7 @@ jobs:
         with:
           persist-credentials: false
       - id: list
-        run: echo "parts=$(.ci/extended --list | jq -Rnc '[inputs]')" >>"$GITHUB_OUTPUT"
+        run: echo "parts=$(.ci/extended --list | grep -oE '^[^/ ]+' | jq -Rnc '[inputs] | unique')" >>"$GITHUB_OUTPUT"
 
   extended:
     needs: list
@@ -44,5 +44,10 @@ jobs:
           fetch-depth: 0
       - uses: ./.github/actions/prepare
       - run: .ci/extended "$PART"
+        env:
+          PART: ${{ matrix.part }}
+      - name: List the last passes
+        if: ${{ !cancelled() }}
+        run: .ci/extended --list "$PART" | sed 's/^/    /' >>"$GITHUB_STEP_SUMMARY"
         env:
           PART: ${{ matrix.part }}

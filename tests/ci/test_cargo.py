@@ -16,6 +16,7 @@ from drigs_testing import ROOT, TIMEOUT
 sys.path.insert(0, str(ROOT / ".ci"))
 import rust_tests
 from job_queue import JobError
+from plan import reject_warnings
 
 REGISTRY = {
     "dep/.cargo-checksum.json": '{"files": {}}',
@@ -23,8 +24,10 @@ REGISTRY = {
     "dep/build.rs": 'fn main() { std::fs::write(std::env::var("OUT_DIR").unwrap() + "/n.rs", "pub const N: u8 = 1;").unwrap() }',
     "dep/src/lib.rs": 'include!(concat!(env!("OUT_DIR"), "/n.rs"));',
 }
+# As in the workspace, where dependencies are the same in every build.
+PROFILE = '[profile.dev]\ndebug = false\npackage."*".codegen-units = 1'
 PACKAGE = {
-    "Cargo.toml": '[package]\nname = "app"\nversion = "1.0.0"\nedition = "2021"\n[dependencies]\ndep = "1"',
+    "Cargo.toml": f'[package]\nname = "app"\nversion = "1.0.0"\nedition = "2021"\n[dependencies]\ndep = "1"\n{PROFILE}',
     "src/main.rs": 'fn main() { print!("first {}", dep::N) }',
 }
 TESTS = {
@@ -62,7 +65,9 @@ class CargoTest(unittest.TestCase):
     def setUp(self) -> None:
         self.dir = Path(self.enterContext(tempfile.TemporaryDirectory()))
         self.env = {**os.environ, "DRIGS_CI_CACHE": str(self.dir / "cache"), "CARGO_HOME": str(self.dir / "home")}
-        self.env.pop("CARGO_TARGET_DIR", None)
+        for name in ("CARGO_TARGET_DIR", "CARGO_INCREMENTAL", "CARGO_PROFILE_DEV_CODEGEN_UNITS", "CARGO_PROFILE_DEV_DEBUG"):
+            self.env.pop(name, None)
+        self.dir.chmod(0o755)
         sources = f'[source.crates-io]\nreplace-with = "local"\n[source.local]\ndirectory = "{self.write("registry", REGISTRY)}"'
         self.write("home", {"config.toml": sources})
 
@@ -102,16 +107,39 @@ class CargoTest(unittest.TestCase):
         self.assertEqual(self.compiled("test", files | {"tests/it.rs": "#[test] fn other() {}"}), {"it"})
         self.assertEqual(self.compiled("library", files | {"src/lib.rs": ""}), {"app", "it"})
 
-    def test_only_the_large_crates_unit_tests_lose_their_optimization(self) -> None:
-        for package, arguments, added in [
-            ("drigs-controller", "-C opt-level=1 -C lto=off --test -C metadata=1", " -C opt-level=0"),
-            ("drigs-client", "-C opt-level=1 --test -C metadata=1", " -C opt-level=0"),
-            ("drigs-controller", "-C opt-level=1 --crate-type lib", ""),
-            ("drigs-controller", "-C opt-level=3 --test -C metadata=1", ""),
-            ("drigs-core", "-C opt-level=1 --test -C metadata=1", ""),
-        ]:
-            called = self.call(ROOT, ROOT / ".cargo/rustc-wrapper", "echo", *arguments.split(), CARGO_PKG_NAME=package)
-            self.assertEqual(called, f"{arguments}{added}\n")
+    def test_build_of_the_edit_loop_is_reused_and_gives_a_new_clone_its_dependencies(self) -> None:
+        edited = self.clone("edited", PACKAGE | TESTS)
+        self.call(edited, "cargo", "test", "--no-run")
+        self.assertNotIn("Compiling", self.in_ci(edited, ".ci/time-crates cargo test --locked --no-run"))
+        self.assertNotIn("Compiling", self.call(edited, "cargo", "test", "--no-run"))
+        self.assertEqual(self.compiled("new", PACKAGE | TESTS), {"app", "it"})
+
+    @unittest.skipUnless(os.geteuid() == 0, "needs root")
+    def test_build_that_other_users_cannot_reach_is_not_used(self) -> None:
+        clone = self.clone("private/clone", PACKAGE | {"target/debug/deps/app": ""})
+        self.assertEqual(self.in_ci(clone, "pwd"), f"{clone}\n")
+        clone.parent.chmod(0o700)
+        self.assertRegex(self.in_ci(clone, "pwd"), "/build-1/drigs\nother users cannot enter")
+
+    def test_warnings_fail_even_if_clippy_reuses_its_results(self) -> None:
+        clone = self.clone("clone", PACKAGE)
+        self.assertEqual(reject_warnings(self.call(clone, "cargo", "clippy")), [])
+        (clone / "src/main.rs").write_text("fn main() { let unused = 1; }")
+        for flags in (["--message-format=short"], []):
+            with self.assertRaisesRegex(JobError, "generated 1 warning"):
+                reject_warnings(self.call(clone, "cargo", "clippy", *flags))
+
+    def test_seed_follows_only_the_code(self) -> None:
+        clone = self.clone("clone", PACKAGE | TESTS | {"src/deleted.rs": ""})
+
+        def seed(files: dict[str, str]) -> int:
+            return int(self.in_ci(self.write("clone", files), "echo $DRIGS_TEST_SEED", DRIGS_TEST_SEED="", DRIGS_CI_CACHE=""))
+
+        first = seed({"src/main.rs": "fn main() {}"})
+        self.call(clone, "git", "add", "src")
+        (clone / "src/deleted.rs").unlink()
+        self.assertEqual(seed({"README.md": "text", "src/main.rs": "/// Starts.\nfn main() { // nothing\n}"}), first)
+        self.assertNotEqual(seed({"src/main.rs": "fn main() { main() }"}), first)
 
     def test_old_file_with_other_contents_is_compiled(self) -> None:
         for word in ("first", "other", "first"):

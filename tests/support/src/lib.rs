@@ -33,7 +33,7 @@ pub fn skip(reason: &str) {
 }
 
 /// Returns `count` seeds that a sweep runs after its fixed ones: none, unless `DRIGS_TEST_SEED` names the first. CI derives that
-/// variable from the commit's hash, so that each commit tries new cases.
+/// variable from the Rust code, so that each change of it tries new cases.
 pub fn added_seeds(count: u64) -> Range<u64> {
     let Ok(first) = env::var("DRIGS_TEST_SEED") else { return 0..0 };
     let first: u64 = first.parse().expect("DRIGS_TEST_SEED is a whole number");
