@@ -13,8 +13,9 @@ from cluster import SLOW_RAFT, Cluster
 from drigs_testing import DRIGS, wait_for
 from stalling_proxy import StallingProxy
 
-# Earlier releases have no preparations, and keep their GPUs during uploads.
-RELEASES = ("2d8b398e", "9044bca7")
+# How the worker of each release describes a setup. Earlier releases have no preparations, and keep their GPUs during uploads.
+SETUP_TEXTS = {"2d8b398e": "is in its setup", "9044bca7": "is setting up"}
+RELEASE = os.environ.get("DRIGS_OLD_RELEASE", "2d8b398e")
 GPU = ("-G", 1)
 # The array's earlier tasks are short, so the scheduler prefetches those behind the gated one.
 TASKS, GATED_TASK = 64, 60
@@ -82,7 +83,7 @@ class WorkerStages(unittest.TestCase):
 
     def hold_executing(self):
         self.submit("setup", *GPU, "--setup", f"{self.record('setup-command')}; {self.gate('setup')}")
-        self.reach("setup", lambda it: self.is_at_gate(it) and it not in self.runs(), "is in its setup")
+        self.reach("setup", lambda it: self.is_at_gate(it) and it not in self.runs(), SETUP_TEXTS[RELEASE])
         for name in "running", "exited-while-down", "failed-while-down":
             self.submit(name, *GPU, middle=self.gate(name))
             self.reach(name, self.is_executing, "is running")
@@ -222,4 +223,4 @@ class WorkerStages(unittest.TestCase):
 
 
 def load_tests(_loader, tests, _pattern):
-    return tests if os.environ.get("DRIGS_OLD_RELEASE", RELEASES[-1]) in RELEASES else unittest.TestSuite()
+    return tests if RELEASE in SETUP_TEXTS else unittest.TestSuite()
