@@ -12,6 +12,7 @@ pub mod blob;
 mod clock;
 mod compat;
 pub mod doctor;
+pub mod durable;
 pub mod firewall;
 pub mod last_error;
 pub mod package;

@@ -3,8 +3,7 @@
 use std::{
     env,
     ffi::OsString,
-    fmt, fs,
-    io::{self, Write as _},
+    fmt, fs, io,
     os::unix::{fs::DirBuilderExt as _, process::CommandExt as _},
     path::PathBuf,
     process::Command,
@@ -125,10 +124,7 @@ fn install(entry: &str, out: &mut dyn io::Write) -> io::Result<()> {
     let replace = |name: &str, text: &[u8]| -> io::Result<()> {
         // The file may be a link into a repository of dotfiles.
         let path = dir.join(name).canonicalize().unwrap_or_else(|_| dir.join(name));
-        let mut file = tempfile::NamedTempFile::new_in(path.with_file_name(""))?;
-        file.write_all(text).and_then(|()| file.as_file().sync_data())?;
-        file.persist(path)?;
-        Ok(())
+        drigs_client::durable::replace(&path, text, 0o600)
     };
     replace("drigs_config", entry.as_bytes())?;
     let old = match fs::read(dir.join("config")) {

@@ -2,9 +2,8 @@
 
 use std::{
     fs,
-    io::Write,
     net::{Ipv4Addr, TcpListener, UdpSocket},
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
+    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
 };
 
@@ -100,11 +99,7 @@ impl Layout {
 
     /// Writes a file with mode 0600, because the test cluster's files contain its access token.
     pub fn write(&self, path: &Path, text: &str) -> anyhow::Result<()> {
-        let mut options = fs::OpenOptions::new();
-        options.write(true).create(true).truncate(true).mode(0o600);
-        options
-            .open(path)
-            .and_then(|mut file| file.write_all(text.as_bytes()))
+        drigs_client::durable::replace(path, text.as_bytes(), 0o600)
             .with_context(|| format!("cannot write {}", path.display()))
     }
 

@@ -1,9 +1,9 @@
 //! The authentication mode of a controller, and the token that a controller generates when its HTTP port is exposed.
 
 use std::{
-    fs::{self, OpenOptions, Permissions},
-    io::{self, Write as _},
-    os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _},
+    fs::{self, Permissions},
+    io,
+    os::unix::fs::PermissionsExt as _,
     path::Path,
 };
 
@@ -93,12 +93,8 @@ impl Authentication {
 /// Creates the token file with a random token. An existing file is kept, so that remote clients still work after a restart.
 fn ensure_token_file(path: &Path) -> io::Result<()> {
     if !path.try_exists()? {
-        let draft = path.with_extension("new");
-        let mut file =
-            OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&draft)?;
-        writeln!(file, "{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>())?;
-        file.sync_all()?;
-        fs::rename(&draft, path)?;
+        let token = format!("{:032x}{:032x}\n", rand::random::<u128>(), rand::random::<u128>());
+        drigs_client::durable::replace(path, token.as_bytes(), 0o600)?;
     }
     fs::set_permissions(path, Permissions::from_mode(0o600))
 }

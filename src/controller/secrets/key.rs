@@ -82,10 +82,7 @@ impl Key {
         let (name, text) = self.file();
         let path = dir.join(name);
         if !matches!(Key::read(&path), Ok(Some(stored)) if stored.id() == self.id()) {
-            let mut file = tempfile::NamedTempFile::new_in(dir)?;
-            writeln!(file, "{}", *text)?;
-            file.as_file().sync_all()?;
-            file.persist(&path)?;
+            drigs_client::durable::replace_with(&path, 0o600, |file| writeln!(file, "{}", *text))?;
         }
         [&path, dir, &dir.join("..")]
             .into_iter()

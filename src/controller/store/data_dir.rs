@@ -408,11 +408,7 @@ fn read_identity(path: &Path) -> Result<Option<Identity>, Error> {
 
 /// Replaces `node.json` atomically, so that a power failure leaves either the old or the new file.
 fn write_identity(dir: &Path, identity: &Identity) -> Result<(), Error> {
-    let (path, draft) = (dir.join(IDENTITY), dir.join("node.json.new"));
+    let path = dir.join(IDENTITY);
     let text = serde_json::to_vec_pretty(identity).expect("the identity serializes to JSON");
-    let written = File::create(&draft)
-        .and_then(|mut file| file.write_all(&text).and_then(|()| file.sync_all()))
-        .and_then(|()| fs::rename(&draft, &path));
-    written.map_err(Error::io("write", &path))?;
-    sync_dir(dir)
+    drigs_client::durable::replace(&path, &text, 0o644).map_err(Error::io("write", &path))
 }

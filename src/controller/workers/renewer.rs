@@ -1,12 +1,7 @@
 //! Renews workers' [run leases](drigs_core::model::RunLease), even without a Raft quorum, until the leader fences a lease by
 //! telling this controller to stop. Fenced leases are saved in `fences.json`.
 
-use std::{
-    fs::{self, File},
-    io::{self, Write as _},
-    path::Path,
-    sync::Arc,
-};
+use std::{fs, io, path::Path, sync::Arc};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -140,12 +135,7 @@ impl Inner {
         }
         let (dir, content) =
             (self.raft.dir(), FenceFile { cluster_id: self.raft.cluster_id(), fences });
-        let draft = dir.join(format!("{FILE}.new"));
-        let mut file = File::create(&draft)?;
-        file.write_all(&serde_json::to_vec(&content)?)?;
-        file.sync_all()?;
-        fs::rename(draft, dir.join(FILE))?;
-        File::open(dir)?.sync_all()?;
+        drigs_client::durable::replace(&dir.join(FILE), &serde_json::to_vec(&content)?, 0o600)?;
         *saved = content.fences;
         Ok(())
     }

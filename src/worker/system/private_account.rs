@@ -5,7 +5,7 @@
 
 use std::{
     fs::{self, DirBuilder, File, Permissions},
-    io::{self, ErrorKind, Write as _},
+    io::{self, ErrorKind},
     ops::{Range, RangeInclusive},
     os::unix::fs::{
         DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, chown,
@@ -212,11 +212,7 @@ fn record(id: u32, user: &str) -> io::Result<()> {
     if record_path(id).try_exists()? {
         return Ok(());
     }
-    let mut file = tempfile::NamedTempFile::new_in(RECORDS)?;
-    file.write_all(user.as_bytes())?;
-    file.as_file().sync_all()?;
-    file.persist(record_path(id))?;
-    File::open(RECORDS)?.sync_all()
+    drigs_client::durable::replace(&record_path(id), user.as_bytes(), 0o600)
 }
 
 fn recorded_user(id: u32) -> io::Result<Option<String>> {

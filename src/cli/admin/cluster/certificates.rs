@@ -1,9 +1,7 @@
 //! `drigs cluster certificates`: creates the cluster's certificate authority (CA) and the controllers' TLS certificates.
 
 use std::{
-    fs::{self, OpenOptions},
-    io::Write as _,
-    os::unix::fs::OpenOptionsExt as _,
+    fs, io,
     path::{Path, PathBuf},
 };
 
@@ -60,29 +58,30 @@ pub fn init(args: &InitArgs, session: &mut Session<'_>) -> Result<(), Failure> {
 /// Returns the key of the CA in `dir`, which is created if there is none.
 fn load_or_create_ca(dir: &Path, now: Timestamp) -> Result<String, Failure> {
     let key_path = dir.join("ca.key");
-    if let Ok(text) = fs::read_to_string(&key_path) {
-        return rcgen::KeyPair::from_pem(&text).map(|_| text).map_err(|error| {
-            Failure::failed(format!("{} is not a valid private key: {error}", key_path.display()))
-        });
+    let failed = |problem| Failure::failed(format!("{} {problem}", key_path.display()));
+    match fs::read_to_string(&key_path) {
+        Ok(text) => {
+            let key = rcgen::KeyPair::from_pem(&text).map(|_| text);
+            return key.map_err(|error| failed(format!("is not a valid private key: {error}")));
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => {
+            return Err(failed(format!(
+                "cannot be read: {error}; repair it, or choose another --dir"
+            )));
+        }
     }
     let ca = authority::create(now, CA_LIFETIME).map_err(cert_error)?;
-    write_atomic(&key_path, &ca.key, 0o600)?;
+    // The key comes last, because it marks the CA as complete.
     write_atomic(&dir.join("ca.pem"), &ca.certificate, 0o644)?;
+    write_atomic(&key_path, &ca.key, 0o600)?;
     Ok(ca.key)
 }
 
 /// Writes a certificate or key file atomically, because a controller may reload it at any time.
 fn write_atomic(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
-    let temp = path.with_extension("new");
-    let written = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(mode)
-        .open(&temp)
-        .and_then(|mut file| file.write_all(text.as_bytes()))
-        .and_then(|()| fs::rename(&temp, path));
-    written.map_err(|error| Failure::cannot_write(path, error))
+    drigs_client::durable::replace(path, text.as_bytes(), mode)
+        .map_err(|error| Failure::cannot_write(path, error))
 }
 
 fn cert_error(error: rcgen::Error) -> Failure {

@@ -1,11 +1,7 @@
 //! How a worker authenticates to the controllers: with the cluster's shared secret, or with a token of its own. The worker
 //! registers its own token by presenting a join token, which admits new workers.
 
-use std::{
-    fs,
-    io::{ErrorKind, Write as _},
-    path::Path,
-};
+use std::{fs, io::ErrorKind, path::Path};
 
 use anyhow::Context as _;
 use uuid::Uuid;
@@ -95,11 +91,7 @@ impl Credential {
 }
 
 fn write(path: &Path, own: &str) -> std::io::Result<()> {
-    let temp = path.with_extension("new");
-    let mut file = crate::data::attempt_dir::create_private(&temp)?;
-    file.write_all(own.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&temp, path)
+    drigs_client::durable::replace(path, own.as_bytes(), 0o600)
 }
 
 #[cfg(test)]

@@ -2,14 +2,7 @@
 
 mod ledger;
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    io::{self, Write as _},
-    path::Path,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, fs, io, path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use serde::{Serialize, de::DeserializeOwned};
@@ -227,13 +220,7 @@ fn change<T: Clone + Default + PartialEq + Serialize + DeserializeOwned>(
     let old: T = read(&path)?;
     let mut new = old.clone();
     edit(&mut new)?;
-    let write = || {
-        let mut file = tempfile::NamedTempFile::new_in(dir)?;
-        file.write_all(&serde_json::to_vec(&new)?)?;
-        file.as_file().sync_all()?;
-        file.persist(&path)?;
-        fs::File::open(dir)?.sync_all()
-    };
+    let write = || drigs_client::durable::replace(&path, &serde_json::to_vec(&new)?, 0o600);
     if new == old { Ok(()) } else { write().with_context(cannot_write) }
 }
 

@@ -4,7 +4,6 @@ use std::time::{Duration, SystemTime};
 use std::{
     collections::BTreeMap,
     fs, io,
-    io::Write as _,
     path::{Path, PathBuf},
 };
 
@@ -83,9 +82,7 @@ pub(crate) fn age_and_prune(
     if ages == known {
         return Ok(());
     }
-    let draft = path.with_extension("draft");
-    create_private(&draft)?.write_all(&serde_json::to_vec(&ages)?)?;
-    fs::rename(draft, path)
+    drigs_client::durable::replace(&path, &serde_json::to_vec(&ages)?, 0o600)
 }
 
 fn remove_excess(dir: &DataDir, mut archived: Vec<Archived>, retention: &Retention) -> usize {
