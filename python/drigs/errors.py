@@ -80,4 +80,7 @@ def of_status(status: int, detail: str, retry_after: float) -> ApiError:
         429: Unavailable,
         503: Unavailable,
     }
+    # HTTP refuses what it does not know. This client chooses paths and parameters itself, but passes on the keys of a job file.
+    if detail.startswith(("unknown path ", "unknown parameter ")) or "unknown key `" in detail:
+        detail += " (if this client is newer than the cluster, upgrade all controllers)"
     return kinds.get(status, ApiError)(status, detail, retry_after)

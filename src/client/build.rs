@@ -1,6 +1,11 @@
 //! Compiles every file under `proto/`, without a `protoc` on the machine.
 
+#[path = "build/levels.rs"]
+mod levels;
+
 use std::{env, error::Error, fs, path::PathBuf};
+
+use protox::prost_reflect;
 
 const PROTO: &str = "../../proto";
 
@@ -17,6 +22,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     // Tests know all calls by it.
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("calls.bin"), compiler.encode_file_descriptor_set())?;
+    let table = fs::read_to_string(format!("{PROTO}/request-levels.txt"))?;
+    let levels = levels::generate(&compiler.descriptor_pool(), &table);
+    fs::write(
+        out.join("levels.rs"),
+        levels.map_err(|it| format!("proto/request-levels.txt: {it}"))?,
+    )?;
     // Ordered maps, so that equal messages have equal bytes.
     let mut builder = tonic_prost_build::configure().btree_map(".").bytes(".");
     // A job spec is large, and a message is copied several times while it is decoded.

@@ -42,7 +42,8 @@
 ///   A task that finds too little memory or disk while it runs is run again a limited number of times.
 ///   A job records the commits of its Git submodules.
 /// - 25: a job can resume from another job's checkpoints, its artifacts can be optional, and its owner can let other users read it.
-pub const FEATURE_LEVEL: u32 = 25;
+/// - 26: deleting a job's data also deletes its last lines of output. Only people's requests count against a confirmed rebuild.
+pub const FEATURE_LEVEL: u32 = 26;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
 /// applies each entry under the same rules.
@@ -158,3 +159,9 @@ pub const BLAME_LEVEL: u32 = 24;
 pub const SUBMODULES_LEVEL: u32 = 24;
 /// First feature level with [`Resume`](crate::model::Resume), optional artifacts and [`Readers`](crate::model::Readers).
 pub const RESUME_AND_GRANTS: u32 = 25;
+/// First feature level at which the deletion of a job's data also deletes every copy of its output.
+pub const OUTPUT_DELETION: u32 = 26;
+/// First feature level at which every controller hides a job's script and results file from its readers.
+pub const PRIVATE_SCRIPTS: u32 = 26;
+/// First feature level at which only people's requests count against a confirmed rebuild.
+pub const REQUESTS_LEVEL: u32 = 26;

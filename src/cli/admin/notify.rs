@@ -11,7 +11,6 @@ use drigs_client::api::{
     SecretValue,
     notify::{MAX_URL_LEN, printable_name},
 };
-use drigs_core::level::WEBHOOK_FORMATS;
 use drigs_core::model::{Collect as _, DestinationSettings, UserName, WebhookFormat};
 
 #[derive(Clone, Debug, Subcommand)]
@@ -115,13 +114,6 @@ async fn set(args: SetArgs, session: &mut Session<'_>) -> Result<String, Failure
     let admins = admins.into_set();
     let settings = DestinationSettings { all_users, users, alerts, from, domains, admins, format };
     settings.check(&name).map_err(|error| Failure::usage(error.to_string()))?;
-    // An older controller would ignore the format.
-    if format.is_some() && session.api.cluster().await?.feature_level < WEBHOOK_FORMATS {
-        return Err(Failure::failed(format!(
-            "--format needs feature level {}: upgrade all controllers",
-            WEBHOOK_FORMATS
-        )));
-    }
     let input = secret_input::read("URL", 2 * MAX_URL_LEN as u64)?;
     let url = input.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&input).trim_ascii();
     session.api.set_destination(name.clone(), settings, SecretValue(url.to_vec())).await?;

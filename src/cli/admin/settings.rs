@@ -3,7 +3,6 @@
 use clap::{ArgAction, Args, Subcommand, builder::BoolishValueParser};
 
 use crate::{Failure, Session, Table};
-use drigs_client::api::ErrorKind;
 use drigs_client::spec;
 use drigs_core::model::{Millis, RuleChange, Setting};
 
@@ -70,13 +69,7 @@ pub async fn run(args: SettingsArgs, session: &mut Session<'_>) -> Result<(), Fa
 pub async fn change(setting: Setting, session: &Session<'_>) -> Result<(), Failure> {
     let change = RuleChange::Set(setting);
     change.check().map_err(|error| Failure::usage(error.to_string()))?;
-    match session.api.change_rules(change).await {
-        // An older controller cannot decode the request.
-        Err(error) if error.kind == ErrorKind::Invalid => Err(Failure::failed(
-            "this cluster does not support the setting, because a controller is too old: upgrade all controllers",
-        )),
-        result => Ok(result?),
-    }
+    Ok(session.api.change_rules(change).await?)
 }
 
 fn failover(text: &str) -> Result<Setting, String> {

@@ -18,6 +18,13 @@ impl Signals {
         numbers.iter().map(catch).collect::<Result<_, _>>().map(Signals)
     }
 
+    /// Whether this process ignores a signal, as it does SIGHUP under `nohup`. Returns `None` on a system without `/proc`.
+    pub fn is_ignored(number: i32) -> Option<bool> {
+        let status = std::fs::read_to_string("/proc/self/status").ok()?;
+        let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
+        Some((u64::from_str_radix(mask.trim(), 16).ok()? >> (number - 1)) & 1 == 1)
+    }
+
     /// Waits for a signal and returns its number. Cancel safe.
     pub async fn next(&mut self) -> u8 {
         poll_fn(|context| {

@@ -118,17 +118,20 @@ pub struct Prepared {
     pub spec: JobSpec,
     upload: Option<Upload>,
     laptop: Option<Laptop>,
+    /// Whether the user has set `optional_artifacts`, which a default for `artifacts` also does.
+    chose_optional_artifacts: bool,
 }
 
 impl Prepared {
     fn new(draft: Draft, env: &SubmitContext) -> Result<Prepared, InputError> {
         let directory = env.directory.as_deref().unwrap_or("/");
+        let chose_optional_artifacts = draft.remote.optional_artifacts.is_some();
         let (draft, platform) = (project::with_defaults(draft, directory)?, Platform::current()?);
         let draft = match platform {
             Platform::Linux => context::capture(draft),
             Platform::Laptop => laptop::with_relative_script(draft, directory),
         };
-        Prepared::from_complete(draft, env, platform)
+        Ok(Prepared { chose_optional_artifacts, ..Prepared::from_complete(draft, env, platform)? })
     }
 
     /// Prepares a job that repeats another. It takes nothing from this shell or directory unless a flag says so.
@@ -158,7 +161,8 @@ impl Prepared {
             Platform::Linux => (draft.finish(env)?, None),
             Platform::Laptop => (laptop::finish(draft, env)?, Some(Laptop::current(directory))),
         };
-        Ok(Prepared { upload: upload.map(|it| it.checked_against(&spec, platform)), spec, laptop })
+        let upload = upload.map(|it| it.checked_against(&spec, platform));
+        Ok(Prepared { upload, spec, laptop, chose_optional_artifacts: true })
     }
 
     pub fn has_files(&self) -> bool {
@@ -232,13 +236,23 @@ impl Prepared {
         }
     }
 
-    /// Submits the job again if another upload can cure the error in `answer`.
+    /// Submits the job again if another upload, or leaving out a default, can cure the error in `answer`.
     async fn repeat_if_needed(
         &self,
-        answer: Result<Submitted, ApiError>,
+        mut answer: Result<Submitted, ApiError>,
         request: &mut SubmitRequest,
         session: &mut Session<'_>,
     ) -> Result<Result<Submitted, ApiError>, Failure> {
+        if answer.as_ref().is_err_and(|it| it.reason == Some(ErrorReason::UpgradeNeeded))
+            && request.spec.remote().optional_artifacts
+            && !self.chose_optional_artifacts
+        {
+            request.spec.remote_mut().optional_artifacts = false;
+            answer = session.api.submit(request.clone()).await;
+            if let Ok(submitted) = &mut answer {
+                submitted.warnings.push(drigs_client::api::level::REQUIRED_ARTIFACTS.to_owned());
+            }
+        }
         let (Some(upload), api) = (&self.upload, session.api) else { return Ok(answer) };
         let should_repeat = match &answer {
             // The store lost or collected a chunk since it was uploaded.
@@ -413,8 +427,10 @@ fn describe(id: JobId, submitted: &Submitted) -> String {
 
 async fn wait_for(jobs: &[JobId], session: &mut Session<'_>) -> Result<(), Failure> {
     let finished = if session.screen.format == Format::Json {
-        // The document with the IDs is printed when the command ends, so a signal must not kill the process.
-        let mut signals = Signals::catch(&[libc::SIGTERM])?;
+        // The document is completed when the command ends, so a signal must not kill the process.
+        let hangup = Some(libc::SIGHUP).filter(|it| Signals::is_ignored(*it) == Some(false));
+        let mut signals = Signals::catch(&[&[libc::SIGTERM], hangup.as_slice()].concat())?;
+        session.screen.document.print_opening(session.screen.out)?;
         jobs.iter().for_each(|id| session.screen.note(format!("submitted job {id}")));
         tokio::select! {
             finished = wait::until_finished(jobs, None, session) => finished?,

@@ -4,7 +4,6 @@ use clap::{Args, Subcommand};
 
 use crate::scheduling::queues::{self, Limit};
 use crate::{Cell, Failure, Screen, Session, Table};
-use drigs_client::api::ErrorKind;
 use drigs_client::spec;
 use drigs_core::model::{
     Collect as _, HalfLife, Millis, Policy, Reservation, RuleChange, Rules, UserName, WorkerId,
@@ -140,14 +139,7 @@ pub async fn policy(args: PolicyArgs, session: &mut Session<'_>) -> Result<(), F
         half_life: set.half_life.or(policy.half_life),
         ..policy
     };
-    match session.api.change_rules(RuleChange::Policy(policy)).await {
-        // An older controller cannot decode the request.
-        Err(error) if error.kind == ErrorKind::Invalid && policy.has_fair_share_settings() => {
-            let message = "this cluster does not support fair-share: upgrade all controllers";
-            return Err(Failure::failed(message));
-        }
-        result => result?,
-    }
+    session.api.change_rules(RuleChange::Policy(policy)).await?;
     session.screen.note(format!("policy: {policy}"));
     session.screen.report(&policy)
 }

@@ -17,6 +17,8 @@ pub struct Document(Rc<RefCell<(Option<Value>, Stdout)>>);
 enum Stdout {
     #[default]
     OneDocument,
+    /// One document, whose [`opening`] is printed.
+    Opened,
     /// Documents that a script reads while the command runs. An error is the last of them.
     Stream,
     /// The user's data, to which nothing may be added. An error goes to stderr.
@@ -57,6 +59,20 @@ impl Document {
         change(self.0.borrow_mut().0.get_or_insert_with(|| json!({})));
     }
 
+    /// Prints the result up to its first `job_id` now, so that a script can follow or cancel the job while the command waits.
+    ///
+    /// # Errors
+    /// `out` cannot be written.
+    pub fn print_opening(&self, out: &mut dyn Write) -> std::io::Result<()> {
+        if let (Some(kept), stdout @ Stdout::OneDocument) = &mut *self.0.borrow_mut()
+            && let Some(text) = opening(kept)
+        {
+            *stdout = Stdout::Opened;
+            out.write_all(text.as_bytes())?;
+        }
+        out.flush()
+    }
+
     /// Prints the command's error, and its document if `is_json`. Returns the exit code.
     pub fn finish(
         &self,
@@ -72,6 +88,11 @@ impl Document {
         let (for_out, for_err) = match (stdout, error) {
             _ if !is_json => (None, None),
             (Stdout::OneDocument, error) => (Some(format!("{:#}", combine(kept, error))), None),
+            (Stdout::Opened, error) => {
+                let whole = combine(kept, error);
+                let printed = if whole.is_array() { 2 } else { 1 };
+                (format!("{whole:#}").splitn(printed + 1, '\n').last().map(str::to_owned), None)
+            }
             // Ctrl-C is the normal end of a stream.
             (Stdout::Stream, error) => (error.filter(|_| !is_interrupted).map(line), None),
             (Stdout::Data, error) => (None, error.map(line)),
@@ -88,6 +109,17 @@ impl Document {
         }
         code
     }
+}
+
+/// Removes the first `job_id` from a submission or a list of them. Returns the lines that open the document, with that field.
+fn opening(document: &mut Value) -> Option<String> {
+    let (start, first) = match document {
+        Value::Array(several) => ("[\n  {\n    ", several.first_mut()?),
+        one => ("{\n  ", one),
+    };
+    // Another field must follow the comma.
+    let id = first.as_object_mut().filter(|it| it.len() > 1)?.remove("job_id")?;
+    Some(format!("{start}\"job_id\": {id},\n"))
 }
 
 fn combine(result: Option<Value>, error: Option<Value>) -> Value {
@@ -114,4 +146,30 @@ fn describe(failure: &Failure) -> Value {
         message => message,
     };
     json!({ "reason": failure.reason(), "detail": detail, "exit_code": failure.code })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_opening_has_the_id_and_leaves_the_document_as_it_was() {
+        let job = |id| json!({ "job_id": id, "ended": null, "tasks": 1 });
+        for result in [job(7), json!([job(7), job(8)])] {
+            for fails in [false, true] {
+                let [whole, opened] = [false, true].map(|opens| {
+                    let (document, mut out) = (Document::default(), Vec::new());
+                    document.put(result.clone());
+                    if opens {
+                        document.print_opening(&mut out).unwrap();
+                        assert!(out.ends_with(b"\"job_id\": 7,\n"));
+                    }
+                    let outcome = if fails { Err(Failure::failed("no")) } else { Ok(()) };
+                    document.finish(outcome, true, &mut out, &mut Vec::new());
+                    serde_json::from_slice::<Value>(&out).unwrap()
+                });
+                assert_eq!(whole, opened);
+            }
+        }
+    }
 }

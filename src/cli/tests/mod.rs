@@ -677,27 +677,27 @@ fn job_actions() {
     check(
         "submit -W -o json -- true",
         expect![[r#"
-        {
-          "ended": {
-            "exit_code": 3,
-            "message": null,
-            "reason": "EXIT",
-            "signal": null
-          },
-          "error": {
-            "detail": "job 12 FAILED: EXIT 3",
-            "exit_code": 3,
-            "reason": "JOB_FAILED"
-          },
-          "job_id": 12,
-          "status": "FAILED",
-          "tasks": 1,
-          "warnings": []
-        }
-        ! submitted job 12
-        ! job 12 FAILED: EXIT 3
-        exit 3
-    "#]],
+            {
+              "job_id": 12,
+              "ended": {
+                "exit_code": 3,
+                "message": null,
+                "reason": "EXIT",
+                "signal": null
+              },
+              "error": {
+                "detail": "job 12 FAILED: EXIT 3",
+                "exit_code": 3,
+                "reason": "JOB_FAILED"
+              },
+              "status": "FAILED",
+              "tasks": 1,
+              "warnings": []
+            }
+            ! submitted job 12
+            ! job 12 FAILED: EXIT 3
+            exit 3
+        "#]],
     );
     check_calls(
         "cancel -u eve",

@@ -181,6 +181,12 @@ declare_calls! {
         CallInfo::read("read storage usage", consistency)
     }
 
+    /// Returns how many jobs would lose their stored data at once under this retention period, and its size in bytes.
+    #[doc(hidden)]
+    Unary PreviewRetention for Admin: fn preview_retention(retention: Duration) -> (u64, u64) {
+        CallInfo::read("change settings", &Consistency::Linearizable)
+    }
+
     Unary ListSecrets for User: fn secrets(owner: SecretOwner, consistency: Consistency) -> Vec<SecretView> {
         CallInfo::read("list secrets", consistency)
     }

@@ -3,7 +3,7 @@
 //! `calls.rs` declares each call once. The client, the gRPC server, access control, audit and forwarding each have one
 //! generic path that follows the declaration's [`CallInfo`]. To add a call:
 //!
-//! 1. Add the RPC and its messages to `proto/drigs/v1/controller.proto`.
+//! 1. Add the RPC and its messages to `proto/drigs/v1/controller.proto`, and its request to `proto/request-levels.txt`.
 //! 2. Declare the call, and any types of its own, in `src/client/api/calls.rs`.
 //! 3. Bind the call to its messages in `src/client/rpc/convert/calls.rs`.
 //! 4. Handle the call in `src/controller/calls/local.rs`.
@@ -21,6 +21,7 @@ pub mod blob;
 pub mod datasets;
 pub mod exec;
 pub mod json;
+pub mod level;
 pub mod machines;
 pub mod metrics;
 pub mod notify;

@@ -1,6 +1,7 @@
 //! Finds jobs by their text. It reads ordinary lists, so it cannot match what is hidden from the caller.
 
-use super::{Api, ApiError, Consistency, JobFilter, JobPage, JobView, MAX_PAGE_SIZE};
+use super::{Api, ApiError, Consistency, JobFilter, JobPage, JobView, MAX_PAGE_SIZE, level};
+use drigs_core::level::RESUME_AND_GRANTS;
 
 /// Maximum number of jobs that one search reads.
 pub const MAX_SEARCHED: usize = 100_000;
@@ -22,6 +23,11 @@ pub async fn jobs(
     let (limit, mut jobs, mut searched) = (filter.limit as usize, Vec::new(), 0);
     loop {
         let page = api.jobs(filter.clone(), consistency).await?;
+        // An older leader lists no commands.
+        if searched == 0 && !page.jobs.is_empty() && page.jobs.iter().all(|it| it.command.is_none())
+        {
+            level::require(api, "a search", RESUME_AND_GRANTS).await?;
+        }
         searched += page.jobs.len();
         jobs.extend(page.jobs.into_iter().filter(|it| matches(it, &text)));
         if jobs.len() > limit {

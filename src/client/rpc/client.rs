@@ -12,8 +12,8 @@ use tokio::time::Instant;
 
 use self::{log_reader::LogReader, route::Route, sender::Sender};
 use crate::api::{
-    ActRequest, Acted, Answer, Api as _, ApiError, Call, ErrorKind, Handler, MAX_LONG_POLL,
-    MemberAction, Reply, WaitAnswer,
+    ActRequest, Acted, Answer, Api as _, ApiError, Call, ErrorKind, ErrorReason, Handler,
+    MAX_LONG_POLL, MemberAction, Reply, SubmitRequest, Submitted, WaitAnswer,
     blob::Blobs,
     stream::{Duplex, StreamRequest},
     write_key::Sequence,
@@ -84,7 +84,15 @@ impl Client {
         let route = Route::new(controllers, connector)?;
         let listener = parking_lot::Mutex::new(None);
         let writes = parking_lot::Mutex::new(Sequence::new());
-        let sender = Arc::new(Sender { route, writes, bearer, deadline, forwarding, listener });
+        let sender = Arc::new(Sender {
+            route,
+            writes,
+            bearer,
+            deadline,
+            forwarding,
+            cluster_level: 0.into(),
+            listener,
+        });
         Ok(Client { sender, dialer: dialer.with_timeout(deadline) })
     }
 
@@ -118,6 +126,9 @@ impl Handler for Client {
         let sender = self.sender.clone();
         match call {
             Call::ActOnJob { request } => Box::pin(act(sender, request).map_ok(Reply::ActOnJob)),
+            Call::SubmitBatch { requests } => {
+                Box::pin(submit_batch(sender, requests).map_ok(Reply::SubmitBatch))
+            }
             Call::Wait { jobs, timeout } => {
                 Box::pin(wait(sender, jobs, timeout).map_ok(Reply::Wait))
             }
@@ -154,6 +165,33 @@ async fn act(sender: Arc<Sender>, request: ActRequest) -> Result<Acted, ApiError
         }
         result => result,
     }
+}
+
+/// Submits the jobs in one call. If the version check refuses that, sends each alone, so that it refuses only the newer jobs.
+fn submit_batch(
+    sender: Arc<Sender>,
+    requests: Vec<SubmitRequest>,
+) -> Answer<Vec<Result<Submitted, ApiError>>> {
+    // This takes the write key of the call that is being forwarded.
+    let whole = sender.submit_batch(requests.clone());
+    Box::pin(async move {
+        match whole.await {
+            Err(error) if error.reason == Some(ErrorReason::UpgradeNeeded) => {}
+            result => return result,
+        }
+        let mut outcomes = Vec::new();
+        for request in requests {
+            match sender.submit(request).await {
+                Err(error)
+                    if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Overloaded) =>
+                {
+                    return Err(error);
+                }
+                outcome => outcomes.push(outcome),
+            }
+        }
+        Ok(outcomes)
+    })
 }
 
 /// Polls until the jobs have finished or `timeout` has passed.

@@ -67,7 +67,18 @@ impl Services {
     /// authenticates calls that another controller has authorized and passed on. Those are never passed on again, so they cannot
     /// loop.
     pub fn api(self, clients: Arc<dyn Admit>, forwarded: Arc<dyn Admit>) -> Services {
-        Services { api: api::mount(self.api, clients, forwarded), ..self }
+        self.api_up_to(drigs_core::level::FEATURE_LEVEL, clients, forwarded)
+    }
+
+    /// Like [`Self::api`], and refuses the requests that need a feature level above `max_level`.
+    #[doc(hidden)]
+    pub fn api_up_to(
+        self,
+        max_level: u32,
+        clients: Arc<dyn Admit>,
+        forwarded: Arc<dyn Admit>,
+    ) -> Services {
+        Services { api: api::mount(self.api, clients, forwarded, max_level), ..self }
     }
 
     /// Adds the gRPC service that workers connect to.

@@ -3,5 +3,6 @@
 mod calls;
 mod failover;
 mod fake;
+mod levels;
 mod streams;
 mod tls;

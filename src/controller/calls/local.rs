@@ -181,6 +181,9 @@ impl LocalApi {
                 Reply::DeleteBlobs(blobs::delete(replica, job, kind).await?)
             }
             Call::ListStorageUsage { .. } => Reply::ListStorageUsage(raft.read(blobs::usage)),
+            Call::PreviewRetention { retention } => {
+                Reply::PreviewRetention(blobs::preview_retention(replica, retention))
+            }
             Call::ListSecrets { owner, .. } => Reply::ListSecrets(self.secrets.list(&owner.user)),
             Call::SetSecret { owner, name, value } => {
                 Reply::SetSecret(Box::pin(self.secrets.set(owner.user, name, value)).await?)

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use crate::leadership::term::Term;
 use crate::raft::{Clock, Raft};
 use crate::store;
-use drigs_client::api::{ApiError, ErrorKind, ErrorReason, Position, write_key};
+use drigs_client::api::{ApiError, ErrorKind, Position, write_key};
 use drigs_core::level::{ACTION_KEYS, WRITE_KEYS};
 use drigs_core::state::{Command, Event, State, WriteKey};
 
@@ -74,16 +74,7 @@ impl Replica {
             let raise = Command::RaiseFeatureLevel { level };
             self.with_quorum(self.raft.propose(vec![raise])).await??;
         }
-        let current = self.feature_level();
-        if needed > current {
-            let message = format!(
-                "this request needs feature level {needed}, and the cluster is at {current}: upgrade all controllers"
-            );
-            return Err(
-                ApiError::new(ErrorKind::Conflict, message).with_reason(ErrorReason::UpgradeNeeded)
-            );
-        }
-        Ok(())
+        drigs_client::api::level::check("this request", needed, self.feature_level())
     }
 
     /// Commits `command`, and returns its events and log position.
@@ -117,6 +108,11 @@ impl Replica {
     }
 
     async fn commit(&self, commands: Vec<Command>) -> Result<Vec<Applied>, ApiError> {
+        if let Some(obstacle) = self.raft.host().and_then(|it| it.write_obstacle())
+            && commands.iter().any(|it| !it.user_writes().is_empty())
+        {
+            return Err(unavailable(obstacle));
+        }
         let written = self.with_quorum(self.raft.propose(commands)).await??;
         let at = Position { index: written.index, term: written.term, node: self.raft.id() };
         let outcomes = written.outcomes.into_iter().map(|outcome| match outcome {

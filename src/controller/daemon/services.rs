@@ -162,7 +162,7 @@ impl ControllerServices {
         let peers = PeerAdmission { admission: admission.clone(), local: Arc::new(local.clone()) };
         let services = Services::new(authentication.uses_uids())
             .gate(admission.clone().gate())
-            .api(clients.clone(), Arc::new(peers))
+            .api_up_to(raft.status().feature_levels.1, clients.clone(), Arc::new(peers))
             .hub(Arc::new(Hub { sessions, router: router.clone() }), Arc::new(admission.clone()))
             .mount(stream::server::routes(relay.clone()))
             .merge(raft.peer_service());

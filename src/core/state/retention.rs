@@ -6,7 +6,7 @@
 
 use super::State;
 use crate::level::RETENTION_LEVEL;
-use crate::model::{JobId, Millis, Timestamp};
+use crate::model::{Bytes, Collect as _, JobId, Millis, Timestamp};
 
 /// The largest step is the retention period divided by this, within [`STEP_LIMITS`]. Changing either needs a new feature level.
 const STEPS_PER_PERIOD: u64 = 16;
@@ -37,6 +37,21 @@ impl State {
         (self.counters.feature_level >= RETENTION_LEVEL).then(|| now + left)
     }
 
+    /// Returns how many jobs would lose their uploads at once under the period `retention`, and the size of those uploads.
+    #[doc(hidden)]
+    pub fn expiring_under(&self, retention: Millis, now: Timestamp) -> (u64, Bytes) {
+        let due = self
+            .blob_index
+            .retained
+            .iter()
+            .take_while(|(at, _)| self.retention_age(*at, now) >= retention);
+        let jobs =
+            Vec::from_iter(due.map(|(_, job)| *job).filter(|job| self.consumer_of(*job).is_none()));
+        let blobs = jobs.iter().flat_map(|job| self.blobs_of(*job, None));
+        let trees = blobs.map(|(_, it)| (&it.owner, it.tree)).into_set();
+        (jobs.len() as u64, trees.iter().fold(Bytes(0), |sum, (_, tree)| sum + tree.size))
+    }
+
     /// `finished_at` is a reading of the retention clock.
     pub(super) fn is_past_retention(&self, finished_at: Timestamp, now: Timestamp) -> bool {
         self.retention_left(finished_at, now) == Millis(0)
@@ -57,9 +72,11 @@ impl State {
     }
 
     fn retention_left(&self, finished_at: Timestamp, now: Timestamp) -> Millis {
-        let age =
-            self.retention_time(now).since(finished_at.max(self.counters.retention_restarted_at));
-        Millis(self.settings().retention.0.saturating_sub(age.0))
+        Millis(self.settings().retention.0.saturating_sub(self.retention_age(finished_at, now).0))
+    }
+
+    fn retention_age(&self, finished_at: Timestamp, now: Timestamp) -> Millis {
+        self.retention_time(now).since(finished_at.max(self.counters.retention_restarted_at))
     }
 
     fn max_step(&self) -> Millis {

@@ -16,7 +16,6 @@ use drigs_client::api::{
     WorkerAction, new_key,
 };
 use drigs_client::spec::{self, SubmitContext, Syntax, UpdateDraft};
-use drigs_core::level::JOB_RENAMING;
 use drigs_core::model::submit_context::{REDACTED, SCRIPT, script::ScriptCommand};
 use drigs_core::model::{
     IndexSet, JobId, JobSpec, JobUpdate, Millis, Sort as _, TaskId, Timestamp,
@@ -164,7 +163,8 @@ async fn write_script(words: &[String]) -> Result<(), Failure> {
         Err(error) if error.kind == ErrorKind::NotFound => return Err(failed(INVALID_JOB)),
         Err(error) => return Err(error.into()),
     };
-    if spec.command == [REDACTED] {
+    let is_hidden = spec.env.contains_key(SCRIPT) && ScriptCommand::decode(&spec.command).is_none();
+    if is_hidden || spec.command == [REDACTED] {
         return Err(failed("Access/permission denied"));
     }
     let script = ScriptCommand::decode(&spec.command).filter(|_| spec.env.contains_key(SCRIPT));
@@ -452,13 +452,6 @@ async fn update_jobs(ids: String, settings: &[(String, String)]) -> Result<(), F
     let update = draft.finish(&submission, Syntax::Flags);
     let update = update.map_err(|error| Failure::new(code::FAILED, error.to_string()))?;
     let update = JobUpdate { name, comment, ..update };
-    // An older controller would ignore the fields that it does not know.
-    if update.changes_description() && context.client.cluster().await?.feature_level < JOB_RENAMING
-    {
-        return Err(Failure::failed(
-            "this cluster cannot change a job's name or comment yet; upgrade all controllers",
-        ));
-    }
     for_each_job(&[ids], async |id| {
         let selection = id.resolve(&context.client).await?;
         let (spec, mut update) = (&selection.job.spec, update.clone());

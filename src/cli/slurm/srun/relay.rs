@@ -147,11 +147,7 @@ pub async fn run(
 
 /// Returns the signals that `srun` handles. Under `nohup`, SIGHUP stays ignored.
 fn forwarded_signals() -> Vec<i32> {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status
-        .lines()
-        .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-    let ignores_hangup = ignored.is_some_and(|mask| (mask >> (SIGHUP - 1)) & 1 == 1);
+    let ignores_hangup = Signals::is_ignored(SIGHUP) == Some(true);
     let always = [SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM, SIGWINCH];
     always.into_iter().chain((!ignores_hangup).then_some(SIGHUP)).collect()
 }

@@ -116,6 +116,7 @@ bind! {
     ListBlobs(filter, consistency): ListBlobsRequest -> one BlobPage;
     DeleteBlobs(job, kind): DeleteBlobsRequest -> one Nothing;
     ListStorageUsage(consistency): ListRequest -> one StorageUsageList;
+    PreviewRetention(retention): RetentionRequest -> one RetentionPreview;
     ListSecrets(owner, consistency): ListSecretsRequest -> one SecretList;
     SetSecret(owner, name, value): SetSecretRequest -> one Nothing;
     DeleteSecret(owner, name): DeleteSecretRequest -> one Nothing;
@@ -167,14 +168,10 @@ convert!(
             user_is_meant: *user_is_meant,
             ..Default::default()
         };
+        // These two levels depend on values, so no other field of the request shows them.
         let field = match () {
             () if spec.project().needs_environments_level() => &mut request.environment_spec,
-            () if spec.remote().needs_serving_level() => &mut request.serving_spec,
-            // A Git commit alone needs no field: older controllers may ignore it.
-            () if spec.project().affects_run() => &mut request.project_spec,
-            () if spec.remote().keeps_prefix() => &mut request.exact_spec,
-            () if spec.batch.is_some() => &mut request.batch_spec,
-            () if has_new_fields(spec) => &mut request.remote_spec,
+            () if spec.notify.as_ref().is_some_and(|it| !it.optional) => &mut request.remote_spec,
             () => &mut request.spec,
         };
         *field = Some(spec.to_proto());
@@ -421,8 +418,8 @@ convert!(
     proto::PutQueueRequest,
     |(name, queue)| proto::PutQueueRequest {
         name: name.clone(),
-        queue: (!has_limits(queue)).then(|| queue.to_proto()),
-        limited_queue: has_limits(queue).then(|| queue.to_proto()),
+        queue: Some(queue.to_proto()),
+        limited_queue: None,
     },
     |request, _| Ok((
         is_set(request.name, "name")?,
@@ -446,6 +443,8 @@ message!(BlobFilter + Consistency <=> ListBlobsRequest {
 message!(BlobPage <=> BlobPage { blobs, next });
 message!(BlobView <=> BlobView { key, blob });
 message!((JobId, Option<BlobKind>) <=> DeleteBlobsRequest { job where is_set, kind });
+wrapper!(Duration => RetentionRequest.retention_ms);
+message!((u64, u64) <=> RetentionPreview { jobs, size_bytes });
 wrapper!(Vec<StorageUsage> => StorageUsageList.users);
 message!(StorageUsage <=> StorageUsage { user, used: used_bytes, quota: quota_bytes });
 
@@ -515,17 +514,6 @@ oneof!(MemberAction <=> act_on_members_request::Action {
 });
 wrapper!(Bytes => BackupChunk.data);
 
-/// Whether a job spec uses newer fields, such as placement constraints or a parameter sweep, that an older controller would
-/// silently ignore.
-fn has_new_fields(spec: &JobSpec) -> bool {
-    let must_notify = spec.notify.as_ref().is_some_and(|notify| !notify.optional);
-    spec.remote.is_some()
-        || spec.constraints.is_some()
-        || spec.sweep.is_some()
-        || spec.batch.is_some()
-        || must_notify
-}
-
 fn page_size(limit: u32, field: &'static str) -> Checked<u32> {
     within(1..=MAX_PAGE_SIZE, "not within 1 to 10,000")(limit, field)
 }
@@ -543,12 +531,6 @@ fn some_job_ids(ids: Vec<JobId>, field: &'static str) -> Checked<Vec<JobId>> {
 
 fn has_job(task: TaskId, _: &'static str) -> Checked<TaskId> {
     is_set(task.job, "task.job").map(|_| task)
-}
-
-/// Whether a queue has job limits or a rule for jobs that leave their GPUs idle. Older controllers, which do not support
-/// [feature level](drigs_core::level) 10, would ignore both.
-fn has_limits(queue: &Queue) -> bool {
-    queue.limits.is_some() || queue.idle_gpus.warn_after().is_some()
 }
 
 fn valid_queue(queue: Queue, _: &'static str) -> Checked<Queue> {

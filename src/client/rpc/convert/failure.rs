@@ -52,14 +52,10 @@ pub(crate) fn to_status(error: &ApiError) -> Status {
 pub(crate) fn from_status(status: &Status) -> Failure {
     let error = |kind, message: &str| Failure::Answered(ApiError::new(kind, message));
     if let Some(kind) = marked_kind(status) {
-        let (message, reason) = match status.metadata().get(REASON_HEADER) {
-            Some(code) => {
-                (status.message(), ErrorReason::ALL.into_iter().find(|it| code == it.as_str()))
-            }
-            None => {
-                let message = reword_missing_field(status.message());
-                (message, reason_in_old_message(kind, message))
-            }
+        let message = status.message();
+        let reason = match status.metadata().get(REASON_HEADER) {
+            Some(code) => ErrorReason::ALL.into_iter().find(|it| code == it.as_str()),
+            None => reason_in_old_message(kind, message),
         };
         let error = ApiError::new(kind, message);
         return Failure::Answered(ApiError { at: position(status), reason, ..error });
@@ -101,28 +97,6 @@ fn reason_in_old_message(kind: ErrorKind, message: &str) -> Option<ErrorReason> 
         (ErrorKind::Invalid, "it could never start", ErrorReason::Infeasible),
     ];
     phrases.into_iter().find(|it| it.0 == kind && message.contains(it.1)).map(|it| it.2)
-}
-
-/// Replaces an older controller's "field is missing" error with advice to upgrade.
-///
-/// A request that needs newer features deliberately leaves the usual protobuf field empty and uses a newer one, such as
-/// `remote_spec` instead of `spec`. An older controller then rejects the request instead of ignoring those features.
-fn reword_missing_field(message: &str) -> &str {
-    let explanations = [
-        (
-            "field `spec` is missing",
-            "the job uses a feature that needs a higher feature level: upgrade all controllers. Level 9: artifacts, inputs, checkpoint sync, secrets, ports and services. Level 10: sweeps, --exclude, notifications and `after`, `aftercorr`, `singleton` or single-task dependencies. Level 11: the Slurm commands. Level 14: --service-keep-prefix. Level 15: --project, --setup, --dataset and --min-cuda. Level 16: --sleep-after and --model",
-        ),
-        ("field `queue` is missing", "queue limits need feature level 10: upgrade all controllers"),
-        (
-            "field `action` is missing",
-            "the controller does not support this action: upgrade all controllers",
-        ),
-    ];
-    explanations
-        .into_iter()
-        .find(|(end, _)| message.ends_with(end))
-        .map_or(message, |(_, text)| text)
 }
 
 fn code(kind: ErrorKind) -> Code {

@@ -113,14 +113,18 @@ mod tests {
     }
 
     #[test]
-    fn older_controllers_see_no_queue_in_a_change_with_an_idle_rule() {
+    fn only_a_queue_with_an_idle_rule_needs_a_newer_controller() {
         let idle_gpus = IdleGpuRule { warning: None, timeout: Some(Millis(5000)) };
         for (queue, is_plain) in
             [(Queue::default(), true), (Queue { idle_gpus, ..Queue::default() }, false)]
         {
             let change = (String::from("night"), queue);
             let sent: proto::PutQueueRequest = change.to_proto();
-            assert_eq!(sent.queue.is_some(), is_plain);
+            let needed = crate::rpc::level::Requirement::of(
+                crate::api::Method::PutQueue,
+                &sent.encode_to_vec(),
+            );
+            assert_eq!(needed.is_none(), is_plain);
             assert_eq!(<(String, Queue)>::from_proto(sent, "change").unwrap(), change);
         }
     }

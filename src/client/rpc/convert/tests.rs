@@ -162,12 +162,20 @@ where
 }
 
 #[test]
-fn older_controllers_see_no_spec_if_a_service_keeps_its_prefix() {
-    let mut request = samples::submit();
-    request.spec.remote_mut().service.get_or_insert_default().keep_prefix = true;
-    let sent = encode::<proto::SubmitRequest>(&request);
-    assert_eq!((&sent.spec, &sent.remote_spec, &sent.batch_spec), (&None, &None, &None));
-    assert_eq!(SubmitRequest::from_proto(sent, "message").unwrap().spec, request.spec);
+fn a_spec_is_read_from_every_field_that_released_clients_use() {
+    let sent = encode::<proto::SubmitRequest>(&samples::submit());
+    let (spec, rest) =
+        (|| sent.spec.clone(), || proto::SubmitRequest { spec: None, ..sent.clone() });
+    for request in [
+        proto::SubmitRequest { remote_spec: spec(), ..rest() },
+        proto::SubmitRequest { batch_spec: spec(), ..rest() },
+        proto::SubmitRequest { exact_spec: spec(), ..rest() },
+        proto::SubmitRequest { project_spec: spec(), ..rest() },
+        proto::SubmitRequest { serving_spec: spec(), ..rest() },
+        proto::SubmitRequest { environment_spec: spec(), ..rest() },
+    ] {
+        assert_eq!(SubmitRequest::from_proto(request, "message").unwrap(), samples::submit());
+    }
 }
 
 #[test]

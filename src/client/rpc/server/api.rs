@@ -16,12 +16,15 @@ use crate::rpc::{
     admit::Admit,
     codec::{API_SERVICE, RawCodec},
     convert::{Malformed, check_request_size, decode_call, encode_reply, to_status},
+    level::{self, Requirement},
     transport::{FORWARDED_HEADER, MEMBERS_HEADER, MESSAGE_LIMIT, SLOW_LINK_TIMEOUT},
 };
 
 struct ApiService {
     clients: Arc<dyn Admit>,
     forwarded: Arc<dyn Admit>,
+    /// The highest feature level that this controller supports.
+    max_level: u32,
     calls: Arc<Semaphore>,
     /// Limits the number of concurrent long polls and streaming calls. Such calls are cheap but stay open for a long time. They
     /// have their own limit, so that they cannot use up the limit for ordinary calls.
@@ -37,16 +40,22 @@ const DENIED_LIMIT: usize = 4 << 10;
 const ANY_ACTION: &str = "make this call";
 
 /// Adds a route for each API call to `router`.
-pub(super) fn mount(router: Router, clients: Arc<dyn Admit>, forwarded: Arc<dyn Admit>) -> Router {
+pub(super) fn mount(
+    router: Router,
+    clients: Arc<dyn Admit>,
+    forwarded: Arc<dyn Admit>,
+    max_level: u32,
+) -> Router {
     let [calls, long_calls] = [MAX_CALLS, MAX_LONG_CALLS].map(Semaphore::new).map(Arc::new);
-    let service = Arc::new(ApiService { clients, forwarded, calls, long_calls });
+    let service = Arc::new(ApiService { clients, forwarded, max_level, calls, long_calls });
     Method::ALL.iter().fold(router, |router, &method| {
         let service = service.clone();
         let handler = move |request: HttpRequest| async move {
             let served = service.serve(method, request).await;
             served.unwrap_or_else(|error| to_status(&error).into_http())
         };
-        router.route(&format!("/{API_SERVICE}/{}", method.name()), any(handler))
+        let (path, route) = (format!("/{API_SERVICE}/{}", method.name()), any(handler));
+        router.route(&path, route.clone()).route(&(path + level::PATH_SUFFIX), route)
     })
 }
 
@@ -69,9 +78,12 @@ impl ApiService {
         let caller = credentials_of(&request);
         let api = admission.admit_peer(caller.token.as_deref(), caller.peer).await?;
         let key = write_key::of_headers(request.headers())?;
+        let needed =
+            request.headers().get(level::HEADER).map(|it| Requirement::parse(it.as_bytes()));
         let is_allowed = api.allows(method.role(), ANY_ACTION).is_ok();
         let call =
             read_call(method, request, if is_allowed { MESSAGE_LIMIT } else { DENIED_LIMIT }).await;
+        let call = needed.map_or(Ok(()), |it| it?.check(self.max_level)).and(call);
         if call.is_err() {
             api.authorize(method.role(), ANY_ACTION, method.name())?;
         }

@@ -1,12 +1,12 @@
 //! API calls that list and delete the records of stored job data.
 
-use std::ops::Bound;
+use std::{ops::Bound, time::Duration};
 
 use crate::calls::replica::Replica;
 use drigs_client::api::{
     ApiError, BlobFilter, BlobPage, BlobView, ErrorKind, MAX_PAGE_SIZE, StorageUsage,
 };
-use drigs_core::model::{BlobChange, BlobKey, BlobKind, Collect as _, JobId, UserName};
+use drigs_core::model::{BlobChange, BlobKey, BlobKind, Collect as _, JobId, Millis, UserName};
 use drigs_core::state::{Command, Rejection, State};
 
 pub fn list(state: &State, filter: &BlobFilter) -> Result<BlobPage, ApiError> {
@@ -50,6 +50,12 @@ pub async fn delete(replica: &Replica, job: JobId, kind: Option<BlobKind>) -> Re
             }
         }
     }
+}
+
+pub fn preview_retention(replica: &Replica, retention: Duration) -> (u64, u64) {
+    let (retention, now) = (Millis(retention.as_millis() as u64), replica.clock.now());
+    let (jobs, size) = replica.raft.read(|state| state.expiring_under(retention, now));
+    (jobs, size.0)
 }
 
 pub fn usage(state: &State) -> Vec<StorageUsage> {

@@ -14,17 +14,14 @@ use drigs_client::api::{
     ActRequest, Acted, ApiError, ErrorKind, ErrorReason, JobAction, MAX_CANCELLED, MemberAction,
     Position, SubmitRequest, Submitted, TargetRef, WorkerAction,
 };
-use drigs_core::level::{
-    BATCH_LEVEL, ENVIRONMENTS_LEVEL, PROJECTS_LEVEL, REMOTE_LEVEL, RESUME_AND_GRANTS,
-    SHARED_CLUSTER_LEVEL, SUBMODULES_LEVEL,
-};
+use drigs_core::level::{ENVIRONMENTS_LEVEL, PROJECTS_LEVEL, RESUME_AND_GRANTS, SUBMODULES_LEVEL};
 use drigs_core::model::{
     Gpu, Grant, JobId, JobSpec, Millis, Queue, QueueName, Readers, Reservation, RuleChange,
     Setting, TaskId, Token, TokenChange, TreeRef, UserName, Worker, WorkerId, check_queue,
     check_token, check_user, submit_context, typos,
 };
 use drigs_core::scheduler;
-use drigs_core::state::{Command, Event, State, SubmitJob};
+use drigs_core::state::{Command, Event, State, SubmitJob, spec_level};
 
 #[derive(Debug)]
 pub struct Changes {
@@ -111,44 +108,8 @@ impl Changes {
         spec.depend_on_inputs();
         submit_context::remove_secret_values(&mut spec);
         spec.check().map_err(invalid)?;
-        if spec.remote.is_some() {
-            self.replica.require_level(REMOTE_LEVEL).await?;
-        }
-        if spec.constraints.is_some() || spec.sweep.is_some() {
-            self.replica.require_level(SHARED_CLUSTER_LEVEL).await?;
-        }
-        if spec.batch.is_some() {
-            self.replica.require_level(BATCH_LEVEL).await?;
-        }
-        if spec.remote().resume.is_some() {
-            self.replica.require_level(RESUME_AND_GRANTS).await?;
-        } else if spec.remote().optional_artifacts
-            && self.replica.raft.read(|state| state.counters.feature_level) < RESUME_AND_GRANTS
-        {
-            spec.remote_mut().optional_artifacts = false;
-        }
-        if spec.project().has_submodules()
-            && self.replica.raft.read(|state| state.counters.feature_level) < SUBMODULES_LEVEL
-            && let Some(history) =
-                spec.project_mut().git.as_mut().and_then(|it| it.history.as_mut())
-        {
-            history.submodules.clear();
-        }
-        if spec.project().needs_environments_level() {
-            self.replica.require_level(ENVIRONMENTS_LEVEL).await?;
-        } else if spec.project().has_origin_details()
-            && self.replica.raft.read(|state| state.counters.feature_level) < ENVIRONMENTS_LEVEL
-        {
-            spec.remove_origin_details();
-        }
-        if spec.project().affects_run() {
-            self.replica.require_level(PROJECTS_LEVEL).await?;
-        } else if spec.project.is_some()
-            && self.replica.raft.read(|state| state.counters.feature_level) < PROJECTS_LEVEL
-        {
-            spec.project = None;
-        }
         let notify_warning = notify::check_submission(&self.replica, &mut spec, &user).await?;
+        let level_warning = self.fit_to_level(&mut spec).await?;
         if strict || dry_run {
             self.replica.read_barrier().await?;
         }
@@ -170,6 +131,7 @@ impl Changes {
             .chain(artifacts_warning(&spec))
             .chain(dataset_warning(&spec))
             .chain(notify_warning)
+            .chain(level_warning)
             .collect();
         let answer = Submitted { job_id: None, tasks, warnings, at: None };
         if dry_run {
@@ -180,6 +142,33 @@ impl Changes {
         let preferred = self.sessions.paths.preferred(&self.replica.raft, &user, &spec, &send);
         let (preferred, fallback) = Box::pin(preferred).await;
         Ok((answer, Some(Box::new(SubmitJob { preferred, fallback, spec, user, key }))))
+    }
+
+    /// Refuses a job that the cluster's feature level is too low for. What clients add unasked is left out instead. Returns a warning.
+    async fn fit_to_level(&self, spec: &mut JobSpec) -> Result<Option<String>, ApiError> {
+        match self.replica.require_level(spec_level(spec)).await {
+            Err(error) if error.reason == Some(ErrorReason::UpgradeNeeded) => {}
+            result => return result.map(|()| None),
+        }
+        let level = self.replica.raft.read(|state| state.counters.feature_level);
+        let mut warning = None;
+        // Clients of 0.6.0 set this for a default in `[tool.drigs]`.
+        if level < RESUME_AND_GRANTS && spec.remote().optional_artifacts {
+            spec.remote_mut().optional_artifacts = false;
+            warning = Some(drigs_client::api::level::REQUIRED_ARTIFACTS.to_owned());
+        }
+        if level < SUBMODULES_LEVEL
+            && spec.project().has_submodules()
+            && let Some(history) =
+                spec.project_mut().git.as_mut().and_then(|it| it.history.as_mut())
+        {
+            history.submodules.clear();
+        }
+        if level < ENVIRONMENTS_LEVEL && spec.project().has_origin_details() {
+            spec.remove_origin_details();
+        }
+        spec.project.take_if(|it| level < PROJECTS_LEVEL && !it.affects_run());
+        self.replica.require_level(spec_level(spec)).await.map(|()| warning)
     }
 
     /// Commits jobs that share the uploaded `files`, after verifying that those are stored durably under their user.
