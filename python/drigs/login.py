@@ -7,6 +7,7 @@ import json
 import os
 import re
 import subprocess
+import tempfile
 import time
 import warnings
 from pathlib import Path
@@ -19,12 +20,63 @@ SETTING = re.compile(r'^(# url|token|tls_ca|proxy):[^\S\n]+("(?:[^"\\\n]|\\.)*"|
 REFRESH_INTERVAL, REFRESH_TIMEOUT = 60.0, 15.0
 
 
+class KnownCluster:
+    """The newest cluster of its lab that a login has seen. `src/client/rpc/known_cluster.rs` describes the protocol."""
+
+    HEADER, REFUSED, NONE = "Drigs-Known-Cluster", "refused", "0 0"
+
+    def __init__(self, ca: Path) -> None:
+        self._file = _config_path().with_name(ca.name).with_suffix(".cluster")
+        self._value = self.NONE
+
+    def header(self) -> str:
+        self._value = max(self._value, self._read(), key=_rank)
+        return self._value
+
+    def observe(self, sent: str, answer: str | None) -> None:
+        """Follows the header of a response."""
+        known = _rank(sent)[2]
+        if answer is None and known:
+            warnings.warn(f"this lab was rebuilt as cluster {known}, but an older controller answered; see `drigs status`", stacklevel=1)
+        if answer is None or answer == sent:
+            return
+        if _rank(answer) < _rank(sent):
+            text = f"cluster {known}, which you used before, has given way to cluster {_rank(answer)[2]}; what only it had was set aside"
+            warnings.warn(text, stacklevel=1)
+        # A late response must not undo what another request or process has learned since.
+        if (latest := self.header()) == sent or _rank(answer) > _rank(latest):
+            self._value = answer
+            try:
+                self._save(answer)
+            except OSError as error:
+                warnings.warn(f"cannot save the lab's current cluster in {self._file}: {error}", stacklevel=1)
+
+    def _read(self) -> str:
+        try:
+            _rank(text := self._file.read_text(encoding="ascii").strip())
+        except FileNotFoundError:
+            return self.NONE
+        except (OSError, ValueError) as error:
+            raise ValueError(f"cannot read {self._file}: {error}; delete that file") from None
+        return text
+
+    def _save(self, text: str) -> None:
+        with tempfile.TemporaryDirectory(dir=self._file.parent) as directory:
+            with (draft := Path(directory, "draft")).open("wb", buffering=0) as file:
+                file.write(text.encode())
+                os.fsync(file.fileno())
+            draft.chmod(0o644)
+            draft.replace(self._file)
+
+
 class SavedUrls:
     """The URLs of a saved login, which change as controllers are added and removed."""
 
     def __init__(self, login: dict[str, str]) -> None:
         self._login = login
         self._due = 0.0
+        ca = Path(login.get("tls_ca", ""))
+        self.cluster = KnownCluster(ca) if ca.name.startswith("ca-") else None
 
     def refresh(self) -> bool:
         """If a check is due, runs a `drigs` command, which saves the controllers that it learns of. Returns whether it was due."""
@@ -49,8 +101,7 @@ class SavedUrls:
 
 def saved_login() -> dict[str, str]:
     """Returns `url`, and `token`, `tls_ca` and `proxy` if they are set. Returns nothing if there is no saved URL."""
-    directory = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
-    path = Path(os.environ.get("DRIGS_CONFIG") or Path(directory, "drigs", "config.yaml"))
+    path = _config_path()
     try:
         found = dict(SETTING.findall(path.read_text(encoding="utf-8-sig", errors="replace")))
     except OSError:
@@ -59,6 +110,16 @@ def saved_login() -> dict[str, str]:
         return {key.removeprefix("# "): _text(value) for key, value in found.items()} if "# url" in found else {}
     except ValueError:
         raise ValueError(f"{path} has an invalid value; run `drigs login` again") from None
+
+
+def _config_path() -> Path:
+    directory = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
+    return Path(os.environ.get("DRIGS_CONFIG") or Path(directory, "drigs", "config.yaml"))
+
+
+def _rank(header: str) -> tuple[int, int, str]:
+    rebuilt_at, rebuilds, cluster_id, *_ = *header.split(), ""
+    return int(rebuilt_at), int(rebuilds), cluster_id
 
 
 def _text(value: str) -> str:

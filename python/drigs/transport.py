@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlencode, urlsplit
 
 from drigs.errors import DrigsError, Unavailable, Unreachable, of_status
-from drigs.login import SavedUrls
+from drigs.login import KnownCluster, SavedUrls
 from drigs.proxy import Proxy, is_direct
 from drigs.resolver import HEAD_START, LookupPending, connect, resolve
 
@@ -39,6 +39,10 @@ WRITE_KEY = "Drigs-Write-Key"
 
 class NotSent(Unreachable):
     """What was asked for certainly did not arrive."""
+
+
+class OlderCluster(NotSent):
+    """The controller belongs to an older cluster than the login has seen."""
 
 
 class Answer(NamedTuple):
@@ -109,7 +113,7 @@ class Transport:
                 except (Unreachable, Unavailable) as error:
                     if not twice and not isinstance(error, NotSent):
                         raise
-                    failure = error
+                    failure = failure if isinstance(failure, OlderCluster) else error
                     pause = max(pause, error.retry_after if isinstance(error, Unavailable) else 0)
                 else:
                     if self.saved and self.saved.refresh():
@@ -155,6 +159,8 @@ class Transport:
         headers: Mapping[str, str],
         silence: float,
     ) -> T:
+        if known := self.saved.cluster if self.saved else None:
+            headers = {**headers, known.HEADER: known.header()}
         connection = self._connection(url)
         try:
             if self.proxy and not is_direct(connection.host):
@@ -175,6 +181,10 @@ class Transport:
             with contextlib.suppress(ConnectionError, ssl.SSLEOFError):
                 connection.request(method, urlsplit(url).path.rstrip("/") + target, content, dict(headers))
             answer = connection.getresponse()
+            cluster = answer.headers.get(KnownCluster.HEADER)
+            # An error without the header can be a reverse proxy's.
+            if known and cluster != known.REFUSED and (cluster or answer.status < 400):
+                known.observe(headers[known.HEADER], cluster)
             if answer.status < 400:
                 for warning in answer.headers.get_all("Drigs-Warning", ()):
                     warnings.warn(warning, stacklevel=1)
@@ -186,6 +196,8 @@ class Transport:
         except DrigsError:
             connection.close()
             raise
+        if cluster == KnownCluster.REFUSED:
+            raise OlderCluster(f"cannot use {url}: {detail}")
         refusal = of_status(answer.status, detail, float(answer.headers.get("Retry-After") or 0))
         refusal.reason = reason
         raise refusal

@@ -11,11 +11,14 @@ use std::{
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use serde::{Deserialize, de::DeserializeOwned};
+use tokio::time::Instant;
 use tracing::{info, warn};
 
-use drigs_client::api::machines::{KnownLineage, Management, files};
+use drigs_client::api::machines::{ASK_TIMEOUT, KnownLineage, Management, files};
 use drigs_core::model::contest::{self, Counts, Work};
+use drigs_core::model::{Problem, ProblemKind};
 
 #[derive(Debug, Default)]
 pub struct Host {
@@ -27,6 +30,10 @@ pub struct Host {
     pub earlier: Counts,
     pub moved: BTreeMap<u64, String>,
     on_probation: AtomicBool,
+    /// Until when [`files::ASKING`] counts, because the agent may never delete it.
+    asks_until: Option<Instant>,
+    /// Until when this cluster is about to give way to one that an admin has chosen.
+    pub yields_until: Mutex<Option<Instant>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -50,6 +57,8 @@ impl Host {
         contest::merge(&mut earlier, &writes);
         Some(Arc::new(Host {
             on_probation: AtomicBool::new(!is_committed(&root, &program)),
+            asks_until: root.join(files::ASKING).exists().then(|| Instant::now() + 2 * ASK_TIMEOUT),
+            yields_until: Mutex::default(),
             lineage,
             earlier,
             moved: read(&root.join(files::MOVED)),
@@ -62,6 +71,24 @@ impl Host {
     /// new agent has taken over.
     pub fn is_on_probation(&self) -> bool {
         self.on_probation.load(Ordering::Relaxed)
+    }
+
+    /// Says why the controller refuses users' writes, which would now be likely to be set aside.
+    pub fn write_obstacle(&self) -> Option<Problem> {
+        let now = Some(Instant::now());
+        let (cause, remedy) = if now < *self.yields_until.lock() {
+            ("an admin has chosen another cluster of this lab", String::from("wait a minute"))
+        } else if now < self.asks_until && self.root.join(files::ASKING).exists() {
+            let cause = "the leader's machine has just started, and asks the others whether the lab was rebuilt";
+            (cause, format!("wait about {ASK_TIMEOUT:?}"))
+        } else {
+            return None;
+        };
+        Some(Problem::new(
+            ProblemKind::Lineage,
+            format!("writes are refused, because {cause}"),
+            remedy,
+        ))
     }
 
     /// Notices the end of the probation.

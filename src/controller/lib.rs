@@ -28,7 +28,7 @@ mod tests;
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use axum::serve::ListenerExt as _;
+use axum::{response::IntoResponse as _, serve::ListenerExt as _};
 use futures::future::BoxFuture;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
@@ -55,8 +55,9 @@ use self::{
     monitoring::metrics::Metrics,
     notify::Notifications,
 };
+use drigs_client::api::ApiError;
 use drigs_client::rpc::{
-    account::current_user, connector::Connector, discovery, peer::Peer, server,
+    account::current_user, connector::Connector, discovery, known_cluster, peer::Peer, server,
 };
 use drigs_client::telemetry::traces;
 
@@ -117,6 +118,7 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
     let services =
         services.mount(discovery::routes(started.clients.clone(), config.listen, config.http));
     let services = services.mount(drigs_client::rpc::machines::routes(machines.clone()));
+    let services = services.check_known_cluster(machines.client_check());
     let serving = drigs_client::spawn(server::serve(
         listener,
         services,
@@ -132,7 +134,10 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
         limiter: RateLimiter::per_second(ANONYMOUS_CALLS_PER_SECOND),
         user: current_user(),
     };
-    let app = gateway.with_sign_in(http::router(app)).into_make_service_with_connect_info::<Peer>();
+    let refuse = |error: ApiError| rest::Problem::from(error).into_response();
+    let app = gateway.with_sign_in(http::router(app));
+    let app = known_cluster::guard(app, machines.client_check(), refuse)
+        .into_make_service_with_connect_info::<Peer>();
     // axum passes a listener's own address type to the handlers only through `tap_io`.
     let web = axum::serve(HttpListener::new(http, tls, look_up_uids).tap_io(|_| ()), app)
         .with_graceful_shutdown(stopping.clone().cancelled_owned());
@@ -178,6 +183,7 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
         let _ = drigs_client::spawn_blocking(|| traces.finish()).await;
     }
     let closed = raft.shutdown().await;
+    machines.save_final_work().await;
     recorder.finish().await;
     closed.context("cannot close the Raft log cleanly")
 }

@@ -97,6 +97,9 @@ pub struct JoinArgs {
     /// The new addresses of the machines that may run a controller. Give every machine the same list
     #[arg(long, value_name = "NAME=HOST,...", value_delimiter = ',', value_parser = new_host, conflicts_with_all = NOT_WITH_REPAIRS, help_heading = REPAIRS)]
     pub(crate) moved: Vec<(String, String)>,
+    /// Confirm that this machine's directory was moved to another disk, and that the original will never run again
+    #[arg(long, conflicts_with_all = ["adopt", "program", "moved"], help_heading = REPAIRS)]
+    pub(crate) moved_data: bool,
     #[command(flatten)]
     pub(crate) machine: MachineArgs,
 }

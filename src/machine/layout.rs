@@ -13,6 +13,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::is_root;
 use drigs_client::api::machines::{Management, files};
+use drigs_client::durable;
 use drigs_worker::system::machine::host_name;
 
 /// The system account of the controller, under which no job runs.
@@ -99,6 +100,12 @@ impl Layout {
         Ok(layout)
     }
 
+    /// Whether `path` is this directory, or a link to it.
+    pub fn is_at(&self, path: &Path) -> bool {
+        path == self.root
+            || path.canonicalize().is_ok_and(|it| self.root.canonicalize().ok() == Some(it))
+    }
+
     pub fn management(&self) -> PathBuf {
         self.controller_config().join(Management::FILE)
     }
@@ -118,6 +125,15 @@ impl Layout {
 
     pub fn committed_program(&self) -> PathBuf {
         self.root.join(files::COMMITTED_PROGRAM)
+    }
+
+    pub fn asking(&self) -> PathBuf {
+        self.root.join(files::ASKING)
+    }
+
+    /// The attempts of lineages that gave way. They stay in the worker's directory, which may be on another file system.
+    pub fn set_aside_attempts(&self) -> PathBuf {
+        self.worker().join("set-aside")
     }
 
     pub fn lineage(&self) -> PathBuf {
@@ -221,16 +237,8 @@ pub fn write(path: &Path, bytes: impl AsRef<[u8]>, readers: Readers) -> anyhow::
 }
 
 fn replace(path: &Path, bytes: &[u8], (mode, group): (u32, Option<u32>)) -> anyhow::Result<()> {
-    let write = || {
-        let mut file = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(path))?;
-        fchown(&file, None, group)?;
-        file.as_file().set_permissions(Permissions::from_mode(mode))?;
-        file.write_all(bytes)?;
-        file.as_file().sync_all()?;
-        file.persist(path)?;
-        sync_parent(path)
-    };
-    write().with_context(|| cannot("write", path))
+    let write = |file: &mut File| fchown(&*file, None, group).and_then(|()| file.write_all(bytes));
+    durable::replace_with(path, mode, write).with_context(|| cannot("write", path))
 }
 
 /// Writes a value as JSON unless the file has it already, and returns whether it wrote.

@@ -1,22 +1,33 @@
 //! `drigs leave`: hands over the machine's controller, removes its worker from the cluster, and uninstalls it.
 
-use std::{fs, time::Duration};
+use std::{fs, path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, bail, ensure};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
+    agent::backups::Backups,
     args::LeaveArgs,
     cluster::{Cluster, drigs},
     layout::{Layout, Readers, create_dir, load, remove, rename, save},
+    lineage,
     login::Login,
     note,
     process::output,
     records::{POLL_INTERVAL, Settings, State, Status, current_status},
     systemd, termination,
 };
-use drigs_client::api::Api as _;
+use drigs_client::api::{Api as _, Consistency, machines::Management};
+use drigs_core::model::ProblemKind;
 use drigs_worker::system::machine::host_name;
+
+/// What the cluster has confirmed that it has without this machine. Only that may be deleted.
+#[derive(Clone, Copy, Default)]
+struct Confirmed {
+    /// The state, the job data and the keys.
+    data: bool,
+    backups: bool,
+}
 
 /// Time for other machines to take over the controller's vote and job data.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -59,29 +70,22 @@ pub async fn run(args: LeaveArgs) -> anyhow::Result<()> {
         Some(error) => Some(Err(error)),
         None => stop.run_until_cancelled(withdraw(&layout, settings.clone(), limit)).await,
     };
-    let mut kept = vec![layout.worker(), layout.retired(), layout.set_aside()];
-    match result.context("interrupted").flatten() {
-        Ok(()) => kept.truncate(1),
+    let confirmed = match result.context("interrupted").flatten() {
+        Ok(confirmed) => confirmed,
         Err(error) if args.force && !stop.is_cancelled() => {
             note(format!(
                 "warning: {error:#}; if the cluster continues, run `drigs worker delete {name}` there"
             ));
-            kept.extend([layout.controller(), layout.controller_config(), layout.backups()]);
+            Confirmed::default()
         }
         Err(error) => {
             save(&layout.settings(), &Settings { leaving: false, ..settings }, Readers::Owner)?;
             bail!("{error:#}; the machine stays in the cluster, unless you add --force");
         }
-    }
+    };
     stop_everything(&layout, &settings).await?;
     let has_login = refresh().await;
-    let archive =
-        layout.root.join(jiff::Timestamp::now().strftime("left-%Y%m%dT%H%M%S").to_string());
-    create_dir(&archive, Readers::Owner)?;
-    for path in kept.iter().filter(|it| it.exists()) {
-        rename(path, &archive.join(path.strip_prefix(&layout.root)?))?;
-    }
-    layout.entries().iter().try_for_each(|it| remove(it))?;
+    let archive = clear(&layout, confirmed)?;
     if settings.endpoint.is_some() {
         note(match has_login {
             true => {
@@ -97,7 +101,7 @@ pub async fn run(args: LeaveArgs) -> anyhow::Result<()> {
 }
 
 /// Removes a new machine that did not start to work.
-pub async fn abandon(layout: &Layout, settings: Settings) -> anyhow::Result<()> {
+pub async fn abandon(layout: &Layout, settings: Settings, is_restored: bool) -> anyhow::Result<()> {
     let State { members, .. } = load(&layout.state())?;
     let is_first = settings.endpoint.as_ref().is_some_and(|own| members == [own.address()]);
     if !is_first && let Err(error) = withdraw(layout, settings.clone(), FORCED_TIMEOUT).await {
@@ -105,7 +109,38 @@ pub async fn abandon(layout: &Layout, settings: Settings) -> anyhow::Result<()> 
         ensure!(!has_controller, "the cluster may need this machine's controller: {error:#}");
     }
     stop_everything(layout, &settings).await?;
+    // The lab's users and machines may already have used a restored cluster.
+    if is_restored {
+        return clear(layout, Confirmed::default()).map(drop);
+    }
     layout.entries().iter().try_for_each(|it| remove(it))
+}
+
+/// Empties the stopped machine's directory, and returns the new directory in it with all that must stay.
+fn clear(layout: &Layout, confirmed: Confirmed) -> anyhow::Result<PathBuf> {
+    let archive =
+        layout.root.join(jiff::Timestamp::now().strftime("left-%Y%m%dT%H%M%S").to_string());
+    create_dir(&archive, Readers::Owner)?;
+    let mut kept = vec![layout.set_aside()];
+    kept.extend((!confirmed.backups).then(|| layout.backups()));
+    if !confirmed.data {
+        kept.extend([layout.controller(), layout.retired(), layout.controller_config()]);
+        lineage::make_restorable(layout, &archive)?;
+    }
+    // A link stays too, because its disk may not be mounted.
+    kept.retain(|it| it.symlink_metadata().is_ok() && fs::remove_dir(it).is_err());
+    for path in kept {
+        let target = archive.join(path.strip_prefix(&layout.root)?);
+        rename(&path, &target)?;
+        note(format!(
+            "kept {}, because the cluster may lack it; it holds keys of the cluster",
+            target.display()
+        ));
+    }
+    if layout.worker().symlink_metadata().is_ok() {
+        rename(&layout.worker(), &archive.join("worker"))?;
+    }
+    layout.entries().iter().try_for_each(|it| remove(it)).map(|()| archive)
 }
 
 /// Returns the number of attempts that run here, or whose results the cluster does not have yet.
@@ -116,12 +151,16 @@ pub fn running_jobs(layout: &Layout) -> usize {
 }
 
 /// Ends the machine's membership, while its agent still runs.
-async fn withdraw(layout: &Layout, mut settings: Settings, limit: Duration) -> anyhow::Result<()> {
+async fn withdraw(
+    layout: &Layout,
+    mut settings: Settings,
+    limit: Duration,
+) -> anyhow::Result<Confirmed> {
     ensure!(layout.is_agent_running(), "DRIGS is not running here (`drigs join` starts it)");
-    // The identity is another machine's, which must stay in the cluster.
+    // The identity may be another machine's, which must stay in the cluster.
     let is_duplicate = || load::<Status>(&layout.status()).is_ok_and(|it| it.is_duplicate);
     if is_duplicate() {
-        return Ok(());
+        return Ok(Confirmed::default());
     }
     let connect = |settings: &Settings| {
         Cluster::new(layout, settings, &load::<State>(&layout.state())?.members)
@@ -147,15 +186,40 @@ async fn withdraw(layout: &Layout, mut settings: Settings, limit: Duration) -> a
         sleep(POLL_INTERVAL).await;
     }
     if is_duplicate() {
-        return Ok(());
+        return Ok(Confirmed::default());
     }
     // The cluster restarts a removed worker's jobs at once.
     stop_jobs(layout).await?;
     note(
         "removing the worker; the cluster first waits for its lease to expire, by default for 20 s",
     );
-    let client = connect(&settings)?.machines;
-    Ok(client.on_any(|at| client.leave(at, &settings.machine)).await?)
+    let cluster = connect(&settings)?;
+    cluster.machines.on_any(|at| cluster.machines.leave(at, &settings.machine)).await?;
+    Ok(confirm(layout, &settings, &cluster).await.unwrap_or_else(|error| {
+        note(format!("warning: cannot ask the cluster what it has: {error:#}"));
+        Confirmed::default()
+    }))
+}
+
+/// Asks the cluster that the machine has just left.
+async fn confirm(
+    layout: &Layout,
+    settings: &Settings,
+    cluster: &Cluster,
+) -> anyhow::Result<Confirmed> {
+    if settings.endpoint.is_none() {
+        return Ok(Confirmed { data: !layout.retired().exists(), backups: false });
+    }
+    let Management { backup_every, .. } = load(&layout.management())?;
+    let problems = cluster.api.status(Consistency::Linearizable).await?.problems;
+    let mut others = cluster.machines.on_any(|at| cluster.machines.list(at, &())).await?;
+    others.retain(|it| it.online && !it.report.leaving);
+    let lacks_data =
+        |id| problems.iter().any(|it| it.is(ProblemKind::Storage) && it.controller == id);
+    let data = others.iter().any(|it| it.controller_ready && !lacks_data(it.report.controller));
+    let own = Backups::new(layout.clone()).newest().unwrap_or_default();
+    let mut backups = others.iter().filter_map(|it| it.report.backup_at);
+    Ok(Confirmed { data, backups: data && backups.any(|at| own.since(at) <= backup_every) })
 }
 
 async fn stop_everything(layout: &Layout, settings: &Settings) -> anyhow::Result<()> {
@@ -181,4 +245,32 @@ pub async fn stop_jobs(layout: &Layout) -> anyhow::Result<()> {
         output(drigs(layout, ["worker", "stop-all", "--data-dir"]).arg(layout.worker())).await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_the_cluster_has_confirmed_is_deleted() {
+        for (data, backups) in [(false, false), (true, false), (true, true)] {
+            let dir = tempfile::tempdir().unwrap();
+            let layout = Layout::at(dir.path().to_owned());
+            let stays = [
+                ("worker", true),
+                ("set-aside", true),
+                ("backups", !backups),
+                ("controller", !data),
+                ("controller-retired", !data),
+                ("controller-config", !data),
+                ("programs", false),
+            ];
+            for (name, _) in stays {
+                fs::create_dir_all(dir.path().join(name).join("data")).unwrap();
+            }
+            let archive = clear(&layout, Confirmed { data, backups }).unwrap();
+            assert_eq!(stays.map(|(name, _)| (name, archive.join(name).exists())), stays);
+            assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+        }
+    }
 }

@@ -18,6 +18,7 @@ mod programs;
 mod records;
 mod service;
 mod services;
+mod set_aside;
 mod setup;
 mod systemd;
 

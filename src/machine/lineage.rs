@@ -18,7 +18,7 @@ use drigs_core::model::{AttemptId, Problem, ProblemKind, contest::Work, revocati
 use drigs_worker::agent::connection::identity::Identity;
 
 /// The file in a directory of `set-aside` that says what is there.
-const NOTE: &str = "README";
+pub const NOTE: &str = "README";
 /// How long `drigs status` lists a problem after a controller's data was moved to `set-aside`.
 const LISTED_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
 
@@ -53,10 +53,15 @@ pub fn keep_revocations(layout: &Layout, all: &mut Revocations) -> anyhow::Resul
     save(&own, all, Readers::Owner).map(drop)
 }
 
-/// Sets the data of a stopped, damaged controller aside. It gets no note, because the cluster lacks nothing.
+/// Sets the data of a stopped, damaged controller aside.
 pub fn set_damaged_aside(layout: &Layout) -> anyhow::Result<()> {
     let dir = new_directory(layout)?.join("controller");
     warn!(path = %dir.display(), "setting the damaged controller's data aside");
+    let note = format!(
+        "the data of a damaged controller was set aside in {}, and the other controllers went on\n",
+        dir.display()
+    );
+    write(&dir.with_file_name(NOTE), note, Readers::Owner)?;
     rename(&layout.controller(), &dir)
 }
 
@@ -76,7 +81,7 @@ pub fn set_aside(layout: &Layout, why: &str) -> anyhow::Result<Option<String>> {
 }
 
 /// Returns a problem about the latest data that was set aside.
-pub fn problem(layout: &Layout) -> Option<Problem> {
+pub fn problem(layout: &Layout, machine: &str) -> Option<Problem> {
     let notes = fs::read_dir(layout.set_aside()).ok()?.flatten().map(|it| it.path().join(NOTE));
     // A note from the future counts as the oldest that is still listed.
     let dated = |it: PathBuf| {
@@ -84,7 +89,8 @@ pub fn problem(layout: &Layout) -> Option<Problem> {
     };
     let (_, note) = notes.filter_map(dated).min().filter(|(age, _)| *age <= LISTED_FOR)?;
     let remedy = format!(
-        "if anything is missing, `drigs cluster backup FILE --data-dir DIR` makes a backup of it, and with DRIGS stopped on all machines, `sudo drigs init --restore {0}` returns to it and sets the current data aside; deleting that directory ends this notice, and loses that data for good",
+        "if nothing is missing, `drigs cluster set-aside delete {machine} {}` deletes that data for good, and ends this notice; otherwise `drigs cluster backup FILE --data-dir DIR` makes a backup of intact data, and with DRIGS stopped on all machines, `sudo drigs init --restore {}` returns to it and sets the current data aside",
+        note.parent()?.strip_prefix(&layout.root).ok()?.display(),
         note.parent()?.display()
     );
     Some(Problem::new(ProblemKind::Lineage, fs::read_to_string(note).ok()?.trim(), remedy))
@@ -104,8 +110,7 @@ pub async fn move_worker(layout: &Layout, orders: &MachineOrders) -> anyhow::Res
     }
     let found = [running, finished].map(|dir| conflicts(&dir, orders.fresh_ids)).concat();
     if !found.is_empty() {
-        // Within the worker's directory, which may be on another file system.
-        let aside = layout.worker().join("set-aside").join(now());
+        let aside = layout.set_aside_attempts().join(now());
         create_dir(&aside, Readers::Owner)?;
         for path in found {
             rename(&path, &aside.join(path.file_name().unwrap_or_default()))?;
@@ -131,13 +136,17 @@ fn new_directory(layout: &Layout) -> anyhow::Result<PathBuf> {
     let dir = layout.set_aside().join(now());
     create_dir(&layout.set_aside(), Readers::Owner)?;
     create_dir(&dir, Readers::Owner)?;
-    // With these, a new machine can restore the directory.
+    make_restorable(layout, &dir).map(|()| dir)
+}
+
+/// Adds the files with which a new machine can restore the controller's data in `dir`.
+pub fn make_restorable(layout: &Layout, dir: &Path) -> anyhow::Result<()> {
     for (from, to) in [(layout.management(), Management::FILE), (layout.state(), backups::STATE)] {
         if from.exists() {
             write(&dir.join(to), fs::read(from)?, Readers::Owner)?;
         }
     }
-    Ok(dir)
+    Ok(())
 }
 
 fn now() -> String {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::layout::{Layout, load_if_present};
-use drigs_client::api::machines::{MachineRole, UpgradeResult};
+use drigs_client::api::machines::{MachineReport, MachineRole, UpgradeResult};
 use drigs_core::model::Timestamp;
 
 pub type Env = BTreeMap<String, String>;
@@ -77,6 +77,9 @@ pub struct State {
     /// The members' ids by the name of their machine.
     #[serde(default)]
     pub controllers: BTreeMap<String, u64>,
+    /// The clusters that the machine has left, newest first.
+    #[serde(default)]
+    pub former_clusters: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -146,6 +149,16 @@ impl Endpoint {
 }
 
 impl State {
+    /// Returns whether the id is new.
+    pub fn set_cluster(&mut self, id: &str) -> bool {
+        let old = std::mem::replace(&mut self.cluster_id, id.to_owned());
+        let is_new = old != id;
+        self.former_clusters.insert(0, old);
+        self.former_clusters.retain(|it| !it.is_empty() && it != id);
+        self.former_clusters.truncate(MachineReport::MAX_LISTED);
+        is_new
+    }
+
     /// Makes this machine's controller the only known member.
     pub fn begin_with(&mut self, id: u64, address: String) {
         self.controller = Some(Controller { id, peers: BTreeMap::from([(id, address.clone())]) });

@@ -76,6 +76,15 @@ impl Services {
         Ok(found)
     }
 
+    /// Returns the exit code of a service that has failed, until it starts again.
+    pub async fn exit_code(&mut self, service: Service) -> anyhow::Result<Option<i32>> {
+        let Services::Children(_, children) = self else {
+            return systemd::exit_code(service).await;
+        };
+        let status = children.get_mut(&service).map(|it| it.child.try_wait()).transpose()?;
+        Ok(status.flatten().and_then(|it| it.code()))
+    }
+
     /// Returns the error of a daemon that [`Services::start`] has just found failed.
     pub async fn last_error(&self, service: Service) -> Option<String> {
         match self {

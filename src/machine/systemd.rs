@@ -16,6 +16,7 @@ use crate::{
     process::output,
     service::{Found, Service},
 };
+use drigs_client::api::machines::EXIT_DAMAGED;
 
 const CONTROLLER: &str = include_str!("../../deploy/systemd/drigs-controller.service");
 const WORKER: &str = include_str!("../../deploy/systemd/drigs-worker.service");
@@ -63,9 +64,11 @@ pub async fn check(layout: &Layout, adopts: bool) -> anyhow::Result<()> {
             state.with_context(|| format!("cannot reach systemd; use sudo, or {REMEDY}"))?;
         let text = fs::read_to_string(path(service)?).ok();
         match text.as_deref().and_then(|text| text.lines().next()?.strip_prefix(HEADER)) {
-            Some(dir) if Path::new(dir) == layout.root => {}
+            Some(dir) if layout.is_at(Path::new(dir)) => {}
             Some(dir) => {
-                bail!("this machine is set up in {dir}; run `drigs leave --dir {dir}` first")
+                bail!(
+                    "this machine is set up in {dir}; run `drigs leave --dir {dir}` first, or, if you have moved that directory, make it a link to the new one"
+                )
             }
             None => ensure!(
                 adopts || text.is_none() && state != "active",
@@ -123,6 +126,10 @@ pub async fn start(service: Service, restarts: &mut Option<u64>) -> anyhow::Resu
     systemctl(&["start", "--no-block", &unit(service)]).await.map(|_| found)
 }
 
+pub async fn exit_code(service: Service) -> anyhow::Result<Option<i32>> {
+    Ok(property(service, "ExecMainStatus").await?.parse().ok().filter(|it| *it != 0))
+}
+
 pub async fn stop(service: Service) -> anyhow::Result<()> {
     if state(service).await? != "inactive" {
         systemctl(&["stop", &unit(service)]).await?;
@@ -172,13 +179,17 @@ fn text(layout: &Layout, service: Service, is_root: bool) -> String {
             text += &format!("{line}\n");
         }
         if line == "[Unit]" && is_root {
-            text += &format!("RequiresMountsFor={dir}\n");
+            let target = layout.root.canonicalize().unwrap_or_else(|_| layout.root.clone());
+            text += &format!("RequiresMountsFor={}\n", target.display());
         }
     }
     // SELinux lets systemd start a program in /usr/bin, but none in /var/lib.
     text += &format!(
         "SyslogIdentifier=drigs\nExecStart=/usr/bin/env {dir}/drigs machine run {name} --dir {dir}\n"
     );
+    if service == Service::Controller {
+        text += &format!("RestartPreventExitStatus={EXIT_DAMAGED}\n");
+    }
     let target = if is_root { "multi-user" } else { "default" };
     text + &match service {
         Service::Machine => format!("\n[Install]\nWantedBy={target}.target\n"),

@@ -38,6 +38,17 @@ class Lineage(MachinesTest):
         self.assertEqual(a.json("cluster", "status")["cluster_id"], first)
         self.assertEqual((a.state(running), a.json("inspect", f"{running}.0")["attempt"]), ("RUNNING", 1))
         a.check_data(job)
+        self.assertIn(f"has given way to cluster {first}", b.drigs("queues").stderr)
+        self.assertEqual(b.drigs("queues").stderr, "")
+
+        (listed,) = a.json("cluster", "set-aside", "list")
+        self.assertEqual((listed["machine"], listed["note"]), ("b", cause))
+        delete = ["cluster", "set-aside", "delete", "b"]
+        self.assertIn("no set-aside directory", a.error(*delete, "controller", "--yes"))
+        self.assertRegex(a.error(*delete, listed["name"], input=""), "(?s)on b holds .*pass --yes")
+        self.assertTrue(aside.exists())
+        a.drigs(*delete, listed["name"], "--yes")
+        self.assertEqual(list(b.dir.glob("set-aside/*")), [])
 
         # Both restores give out the same job ids, and a keeps running as a majority of its own.
         for text in ("first", "second"):

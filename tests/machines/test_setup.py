@@ -50,6 +50,14 @@ class Setup(MachinesTest):
         a.drigs("run", "-l", "disk=nvme", "-G", 1, "--", "true")
         self.assertIn("which is fixed", a.error("init", "--replace-after=1h", root=True))
         self.assertIn("the cluster still works", a.error("init", "--recover", root=True))
+
+        a.cut_power()
+        a.boot()
+        a.shell(f"cp -a {DIR} /var/lib/large")
+        self.assertIn(f"replace {DIR} with a link", a.error("join", "--moved-data", "--dir=/var/lib/large", "--foreground", root=True))
+        a.shell(f"rm -r {DIR}; ln -s large {DIR}")
+        a.start("join", until="run `sudo drigs join --moved-data`")
+        a.drigs("join", "--moved-data", root=True)
         a.check_data(job)
 
         wait_for("the worker to be idle", lambda: not list(a.dir.glob("worker/attempts/*.*.*")))

@@ -198,14 +198,20 @@ impl GlobalArgs {
         };
         JoinString::reject_as_token(token.as_deref()).map_err(usage_error)?;
         let ca = self.tls_ca.or(config.tls_ca).filter(|file| !file.as_os_str().is_empty());
-        let tls = ca.map(Tls::for_client).transpose();
-        let tls = tls.map_err(|error| Failure::usage(format!("--tls-ca: {error:#}")))?;
+        let tls = ca.clone().map(Tls::for_client).transpose();
+        let mut tls = tls.map_err(|error| Failure::usage(format!("--tls-ca: {error:#}")))?;
+        let login = login.map(|(path, token)| SavedLogin { path, token, uses_tls: tls.is_some() });
+        if let (Some(login), Some(ca)) = (&login, &ca)
+            && let Some(known) = login.known_cluster(ca)?
+        {
+            tls = tls.map(|it| it.with_known_cluster(known));
+        }
         let controllers = controllers.iter().map(|name| tls::address(name, tls.is_some()));
         let controllers = controllers.collect::<anyhow::Result<_>>();
         let controllers = controllers.map_err(|error| Failure::usage(error.to_string()))?;
         let proxy = self.proxy.or(config.proxy).unwrap_or_default();
         Ok(Connection {
-            login: login.map(|(path, token)| SavedLogin { path, token, uses_tls: tls.is_some() }),
+            login,
             connector: Connector::new(tls, Proxy::parse(&proxy).map_err(usage_error)?),
             client: ClientConfig {
                 controllers,

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File},
-    io::{self, Write as _},
+    io,
     os::unix::fs::{DirBuilderExt as _, MetadataExt as _},
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
@@ -16,7 +16,10 @@ use tokio::time::timeout;
 
 use crate::Failure;
 use drigs_client::api::Api as _;
-use drigs_client::rpc::{auth::invalid_token, client::Client, discovery, join::is_local};
+use drigs_client::durable;
+use drigs_client::rpc::{
+    auth::invalid_token, client::Client, discovery, join::is_local, known_cluster::KnownCluster,
+};
 use drigs_client::telemetry::print_stderr;
 use drigs_core::model::Sort as _;
 
@@ -52,6 +55,18 @@ pub struct Addresses {
 impl SavedLogin {
     pub fn urls(&self) -> Vec<String> {
         self.read().map(|(_, saved)| saved.urls).unwrap_or_default()
+    }
+
+    /// Returns the newest cluster that the login has seen of the lab with this CA file, if `drigs login` has saved that file.
+    pub fn known_cluster(&self, ca: &Path) -> Result<Option<KnownCluster>, Failure> {
+        let name = ca
+            .file_name()
+            .filter(|it| it.as_encoded_bytes().starts_with(b"ca-") && self.read().is_some());
+        let Some(name) = name else { return Ok(None) };
+        let file = self.path.with_file_name(name).with_extension("cluster");
+        KnownCluster::load(file.clone()).map(Some).map_err(|error| {
+            Failure::usage(format!("cannot read {}: {error}; delete that file", file.display()))
+        })
     }
 
     /// Ends a command that used this login: [follows](Self::follow) the controllers, and says what to do about a refused token.
@@ -241,11 +256,8 @@ pub fn write_private(path: &Path, text: &str, expected: Option<&str>) -> io::Res
     let dir = path.parent().filter(|_| is_replaceable);
     let dir = dir.ok_or_else(|| io::Error::other("not a regular file"))?;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    let mut file = tempfile::NamedTempFile::new_in(dir)?;
-    file.write_all(text.as_bytes())?;
-    file.as_file().sync_all()?;
     if expected.is_none_or(|old| fs::read_to_string(&path).is_ok_and(|now| now == old)) {
-        file.persist(&path)?;
+        durable::replace(&path, text.as_bytes(), 0o600)?;
     }
     Ok(path)
 }

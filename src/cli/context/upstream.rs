@@ -25,6 +25,7 @@ use drigs_client::rpc::{
     client::Client,
     connector::Connector,
     discovery::{self, HttpStream},
+    known_cluster,
 };
 
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(10);
@@ -138,7 +139,7 @@ impl Upstream {
         loop {
             let address = self.current.borrow().clone();
             let error = match self.connect(&address).await {
-                Ok(sender) => match exchange(sender, &address, request.clone()).await {
+                Ok(sender) => match self.exchange(sender, &address, request.clone()).await {
                     Err(error) if request.method() == Method::GET => error,
                     result => {
                         return result.context("The request may or may not have been applied");
@@ -241,7 +242,7 @@ impl Upstream {
         let request = Request::get("/v1/health").body(Bytes::new())?;
         let response = async {
             let sender = self.connect(&address).await?;
-            timeout(TIMEOUT, exchange(sender, &address, request)).await?
+            timeout(TIMEOUT, self.exchange(sender, &address, request)).await?
         };
         let status = response.await.with_context(|| address.clone())?.status();
         // A gateway has no health route, so any response counts.
@@ -282,13 +283,19 @@ impl Upstream {
     fn scheme(&self) -> (&'static str, u16) {
         if self.connector.tls().is_some() { ("https", 443) } else { ("http", 80) }
     }
-}
 
-async fn exchange(
-    mut sender: http1::SendRequest<Body>,
-    address: &str,
-    mut request: Request<Bytes>,
-) -> anyhow::Result<Response<Incoming>> {
-    request.headers_mut().insert(header::HOST, address.parse()?);
-    Ok(sender.send_request(request.map(Body::from)).await?)
+    async fn exchange(
+        &self,
+        mut sender: http1::SendRequest<Body>,
+        address: &str,
+        mut request: Request<Bytes>,
+    ) -> anyhow::Result<Response<Incoming>> {
+        request.headers_mut().insert(header::HOST, address.parse()?);
+        if let (Port::Http, Some(known)) =
+            (self.port, self.connector.tls().and_then(|it| it.known_cluster()))
+        {
+            request.headers_mut().insert(known_cluster::HEADER, known.header());
+        }
+        Ok(sender.send_request(request.map(Body::from)).await?)
+    }
 }

@@ -2,7 +2,7 @@
 //!
 //! A *candidate* is a machine that may run a controller. It holds the cluster's [`Management`] file.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -33,6 +33,11 @@ impl Management {
     pub const FILE: &str = "management.json";
 }
 
+/// Exit code of a managed controller whose data is damaged, outdated or gone.
+pub const EXIT_DAMAGED: i32 = 65;
+/// The longest time for which a machine that starts waits to learn whether the lab was rebuilt without it.
+pub const ASK_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The files through which a machine agent informs its controller, relative to the machine's directory.
 pub mod files {
     /// Its `program` is the hash of the controller's program.
@@ -47,6 +52,10 @@ pub mod files {
     pub const WORK: &str = "work.json";
     /// The file of [`Revocations`](super::Revocations). The agent keeps one beside [`LINEAGE`], and the controller one in its data directory.
     pub const REVOCATIONS: &str = "revocations.json";
+    /// Exists while the machine [asks](super::ASK_TIMEOUT) the others. Its controller then accepts no writes.
+    pub const ASKING: &str = "controller-config/asking";
+    /// The [`Work`](drigs_core::model::contest::Work) with which a controller has stopped, in its data directory.
+    pub const FINAL_WORK: &str = "final-work.json";
 
     pub fn program(hash: &str) -> String {
         format!("programs/{hash}/drigs")
@@ -142,6 +151,27 @@ pub struct MachineHealth {
     pub revocations_digest: Option<u64>,
     /// Those revocations, unless the leader is known to have them.
     pub revocations: Option<Revocations>,
+    pub set_aside: Vec<SetAside>,
+    /// The ids of the last clusters that the machine has left for another of the lab.
+    pub former_clusters: Vec<String>,
+}
+
+/// A directory with data that a machine keeps but no longer uses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SetAside {
+    /// Its path in the machine's directory.
+    pub name: String,
+    pub size: Bytes,
+    /// What it holds, and why.
+    pub note: String,
+    /// Why the last deletion failed.
+    pub error: Option<String>,
+}
+
+#[derive(Clone, Debug)]
+pub struct SetAsideId {
+    pub machine: Uuid,
+    pub name: String,
 }
 
 /// An admin's choice of the cluster that goes on.
@@ -160,6 +190,8 @@ pub struct ChoiceEffects {
 
 impl MachineReport {
     pub const MAX_PROBLEMS: usize = 8;
+    /// Maximum number of set-aside directories, and of former clusters.
+    pub const MAX_LISTED: usize = 64;
     /// Maximum number of characters in a problem, or in an upgrade's error.
     pub const MAX_TEXT: usize = 2000;
 }
@@ -187,6 +219,10 @@ pub struct MachineOrders {
     pub fresh_ids: Option<FreshIds>,
     /// The leader's revocations, if they differ from the machine's.
     pub revocations: Option<Revocations>,
+    /// Whether any candidate is silent or in another cluster, so that the lab may have been rebuilt there.
+    pub misses_candidates: bool,
+    /// The name of the [`SetAside`] to delete.
+    pub delete_set_aside: Option<String>,
 }
 
 /// The lowest job id and attempt number that a rebuilt cluster gives out. Another lineage may have used them too.

@@ -93,7 +93,7 @@ impl Connector {
     pub(super) fn open_resolved(&self, endpoint: &Endpoint, host: Option<&str>) -> GrpcChannel {
         match self {
             Connector::Tcp | Connector::Encrypted(_) | Connector::Proxied(..) => {
-                boxed(self.adjust(endpoint).connect_with_connector_lazy(self.service(host)))
+                self.boxed(self.adjust(endpoint).connect_with_connector_lazy(self.service(host)))
             }
             Connector::Simulated(network) => {
                 let address = endpoint.uri().authority().map_or("", |authority| authority.as_str());
@@ -108,9 +108,11 @@ impl Connector {
     /// The connection fails, or the server has no controller certificate.
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<GrpcChannel, transport::Error> {
         match self {
-            Connector::Tcp | Connector::Encrypted(_) | Connector::Proxied(..) => {
-                self.adjust(endpoint).connect_with_connector(self.service(None)).await.map(boxed)
-            }
+            Connector::Tcp | Connector::Encrypted(_) | Connector::Proxied(..) => self
+                .adjust(endpoint)
+                .connect_with_connector(self.service(None))
+                .await
+                .map(|it| self.boxed(it)),
             Connector::Simulated(_) => Ok(self.open(endpoint)),
         }
     }
@@ -135,6 +137,14 @@ impl Connector {
             }
             // A proxy does not say why it cannot connect.
             Connector::Proxied(..) => false,
+        }
+    }
+
+    fn boxed(&self, channel: Channel) -> GrpcChannel {
+        let channel = BoxCloneSyncService::new(channel.map_err(TransportError::from));
+        match self.tls().and_then(Tls::known_cluster) {
+            Some(known) => known.clone().attach(channel),
+            None => channel,
         }
     }
 
@@ -174,8 +184,4 @@ impl From<Option<Tls>> for Connector {
     fn from(tls: Option<Tls>) -> Connector {
         tls.map_or(Connector::Tcp, Connector::Encrypted)
     }
-}
-
-fn boxed(channel: Channel) -> GrpcChannel {
-    BoxCloneSyncService::new(channel.map_err(TransportError::from))
 }

@@ -11,7 +11,7 @@ use crate::api::{
     ApiError, ErrorKind,
     machines::{
         ChoiceEffects, ClusterChoice, KeyFiles, MachineJoin, MachineJoined, MachineOrders,
-        MachineReport, MachineView, ProgramChunk, UpgradeOrder,
+        MachineReport, MachineView, ProgramChunk, SetAsideId, UpgradeOrder,
     },
 };
 use crate::rpc::{
@@ -96,6 +96,8 @@ calls! {
         fn upgrade(UpgradeOrder) -> MachineView [UpgradeOrder, MachineView, 5];
         /// Tells this controller which of the lab's clusters goes on. It needs no leader.
         fn choose(ClusterChoice) -> ChoiceEffects [ClusterChoice, ChoiceEffects, 5];
+        /// Orders a deletion, which the leader passes on with its next answer to the machine.
+        fn delete_set_aside(SetAsideId) -> () [SetAsideId, Nothing, 5];
     }
 }
 

@@ -25,6 +25,7 @@ pub mod failover;
 mod fixed_name;
 pub mod join;
 pub mod join_line;
+pub mod known_cluster;
 mod level;
 pub mod machines;
 pub mod pinned_ca;

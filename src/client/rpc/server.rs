@@ -24,7 +24,7 @@ use crate::api::{ApiError, ErrorKind};
 use crate::rpc::{
     account::is_root_or_self,
     admit::{Admit, AdmitWorker, Credentials},
-    auth, convert,
+    auth, convert, known_cluster,
     proto::hub_server::HubServer,
     tls::Tls,
     transport::{
@@ -34,13 +34,15 @@ use crate::rpc::{
 };
 
 /// Builder for the gRPC services that share one port: the client API, the worker service and the Raft peer service.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, derive_more::Debug, Default)]
 pub struct Services {
     /// The client API checks its callers itself, so its calls skip the gate's middleware.
     api: axum::Router,
     routes: Routes,
     look_up_uids: bool,
     gate: Option<Gate>,
+    #[debug(skip)]
+    cluster_check: Option<known_cluster::Check>,
 }
 
 /// Maximum concurrent streams per connection. A follower forwards the calls of all its clients over one connection.
@@ -95,6 +97,11 @@ impl Services {
         Services { routes: self.routes.into_axum_router().merge(added).into(), ..self }
     }
 
+    /// Applies [`known_cluster::guard`] before authentication, because an older cluster may not know the caller's token.
+    pub fn check_known_cluster(self, cluster_check: Option<known_cluster::Check>) -> Services {
+        Services { cluster_check, ..self }
+    }
+
     /// Returns the gRPC services without listening on a port, so that a simulated network can serve them.
     pub fn into_routes(self) -> Routes {
         self.gated_routes().prepare()
@@ -105,7 +112,9 @@ impl Services {
             Some(gate) => gate.protect(self.routes),
             None => self.routes,
         };
-        routes.into_axum_router().merge(self.api).into()
+        let all = routes.into_axum_router().merge(self.api);
+        known_cluster::guard(all, self.cluster_check, |it| convert::to_status(&it).into_http())
+            .into()
     }
 
     /// Adds controller-to-controller routes. Over TLS, they require a controller certificate.

@@ -29,7 +29,7 @@ use tokio::{net::TcpStream, time::sleep};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client::TlsStream};
 use tracing::{info, warn};
 
-use crate::rpc::{fixed_name::FixedName, pinned_ca::PinnedCa};
+use crate::rpc::{fixed_name::FixedName, known_cluster::KnownCluster, pinned_ca::PinnedCa};
 
 /// The fixed DNS name in every controller certificate. Clients verify this name instead of the address that they dialled, so any
 /// address, port or tunnel that passes TLS through works. That is safe because only the cluster's CA issues the name.
@@ -61,7 +61,7 @@ pub struct TlsArgs {
 
 /// The TLS configuration of a client or controller. Changed files are reloaded, so renewing a certificate needs no restart.
 #[derive(Clone)]
-pub struct Tls(Source);
+pub struct Tls(Source, Option<Arc<KnownCluster>>);
 
 #[derive(Clone)]
 enum Source {
@@ -119,6 +119,18 @@ impl TlsArgs {
 }
 
 impl Tls {
+    /// Also tells the clusters apart that share this CA.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_known_cluster(self, known: KnownCluster) -> Tls {
+        Tls(self.0, Some(Arc::new(known)))
+    }
+
+    #[doc(hidden)]
+    pub fn known_cluster(&self) -> Option<&Arc<KnownCluster>> {
+        self.1.as_ref()
+    }
+
     /// Returns the configuration for a client that verifies controllers with `ca`.
     ///
     /// # Errors
@@ -139,7 +151,7 @@ impl Tls {
         let versions = file_versions(&ca, identity.as_ref());
         let configs = Configs::read(&ca, identity.as_ref())?;
         let files = Files { ca, identity, loaded: Mutex::new((versions, configs)) };
-        Ok(Tls(Source::Files(Arc::new(files))))
+        Ok(Tls(Source::Files(Arc::new(files)), None))
     }
 
     /// Returns the configuration for a client that trusts only the CAs with the given fingerprints.
@@ -147,7 +159,7 @@ impl Tls {
         let verifier = Arc::new(PinnedCa::new(fingerprints, PROVIDER.clone()));
         let client = client_builder(verifier.clone())?.with_no_client_auth();
         let client = Arc::new(client_with_alpn(client, b"h2"));
-        Ok(Tls(Source::Pinned(verifier, Configs { client, server: None })))
+        Ok(Tls(Source::Pinned(verifier, Configs { client, server: None }), None))
     }
 
     /// Loads the CA certificate from `file` for a client that otherwise knows only the CA's fingerprint. Such a client normally

@@ -13,7 +13,7 @@ use tracing::{info, warn};
 use uuid::Uuid;
 
 use super::{
-    contender::{Lineages, answer_older_agent, fresh_ids, stored_work},
+    contender::{Lineages, answer_older_agent, check_client, fresh_ids, stored_work},
     health::{Facts, MAX_CLOCK_OFFSET, WARM_UP},
     observation::{Starting, is_caught_up, is_reachable, observe, role, spares},
     recorder::{self, Alerts},
@@ -39,7 +39,7 @@ use drigs_client::api::{
 use drigs_core::autopilot::{Change, Health, next_change};
 use drigs_core::level::LAB_LEVEL;
 use drigs_core::model::lineage::{Relation, relation};
-use drigs_core::model::{Collect as _, Millis, Problem, ProblemKind, Sort as _};
+use drigs_core::model::{Collect as _, Lineage, Millis, Problem, ProblemKind, Sort as _};
 use drigs_core::state::Command;
 
 /// The locks are taken in the order of their fields, and before that of the state.
@@ -123,7 +123,7 @@ impl Autopilot {
         // A controller from before a restore or recovery is no member, whatever its id.
         let is_outdated =
             !is_rival && report.cluster_id != cluster_id && report.controller.take().is_some();
-        self.lineages.lock().saw(&report, &cluster_id);
+        self.change_lineages(|it| it.saw(&report, &cluster_id));
         if !is_rival {
             self.registry.lock().record(report.clone(), self.replica.clock.now())?;
         }
@@ -179,6 +179,13 @@ impl Autopilot {
         keepers.order_by_key(|it| (role(it, &members) == MachineRole::Voter, &it.report.name));
         orders.take_backups =
             keepers.iter().take(BACKUP_MACHINES).any(|it| it.report.machine == report.machine);
+        let online =
+            registry.all().filter(|it| it.is_online()).map(|it| it.report.machine).into_set();
+        orders.misses_candidates = lineages.rivals().any(|it| it.address.is_some())
+            || raft.read(|state| {
+                state.machines.iter().any(|(id, it)| it.address.is_some() && !online.contains(id))
+            });
+        orders.delete_set_aside = registry.get_mut(report.machine).and_then(Machine::take_deletion);
         orders.upgrade = registry.get_mut(report.machine).and_then(|it| it.upgrade().cloned());
         Ok(orders)
     }
@@ -207,6 +214,7 @@ impl Autopilot {
             problems.push(problem);
         }
         problems.extend(raft.read(revocations::problem));
+        problems.extend(self.replica.term().and_then(|_| self.host.write_obstacle()));
         problems
     }
 
@@ -216,9 +224,30 @@ impl Autopilot {
     }
 
     pub(super) fn choose(&self, choice: &ClusterChoice) -> Result<ChoiceEffects, ApiError> {
+        self.change_lineages(|it| it.choose(choice, it.own(&self.replica.raft, &self.host)))
+    }
+
+    fn change_lineages<T>(&self, change: impl FnOnce(&mut Lineages) -> T) -> T {
         let mut lineages = self.lineages.lock();
-        let own = lineages.own(&self.replica.raft, &self.host);
-        lineages.choose(choice, own)
+        let result = change(&mut lineages);
+        *self.host.yields_until.lock() = lineages.yields_until(&self.replica.raft.cluster_id());
+        result
+    }
+
+    pub(super) fn check_client(&self, known: Lineage) -> Result<Lineage, ApiError> {
+        let raft = &self.replica.raft;
+        let own = self.lineages.lock().own(raft, &self.host);
+        let has_ended = |id: &String| {
+            let registry = self.registry.lock();
+            let mut reports = registry
+                .all()
+                .filter_map(|it| it.report.address.as_ref().and(it.report.health.as_ref()));
+            own.replaces.contains_key(id)
+                || own.work.is_some_and(|it| it.writes.contains_key(id))
+                || reports.any(|it| it.former_clusters.contains(id))
+                    && self.lineages.lock().rivals().all(|it| it.cluster_id != *id)
+        };
+        check_client(known, own.lineage, raft.read(|state| state.counters.feature_level), has_ended)
     }
 
     /// Returns this cluster's id. Fails unless `other` is this cluster, or one that it replaces.
@@ -258,7 +287,10 @@ impl Autopilot {
                 report,
                 online: machine.is_online(),
                 role: role(machine, members),
-                controller_ready: member.is_some_and(|it| it.id == *id || is_caught_up(it)),
+                controller_ready: member.is_some_and(|it| match it.id == *id {
+                    true => self.host.write_obstacle().is_none(),
+                    false => is_caught_up(it),
+                }),
                 worker: None,
                 roles_settled: *leader != Some(*id)
                     || progress.settled_at.is_some_and(|at| at > machine.online_since),

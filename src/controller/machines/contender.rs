@@ -10,7 +10,7 @@ use drigs_client::api::{
     json::rfc3339,
     machines::{ChoiceEffects, ClusterChoice, FreshIds, MachineOrders, MachineReport},
 };
-use drigs_core::level::REBUILDS_LEVEL;
+use drigs_core::level::{REBUILDS_LEVEL, REQUESTS_LEVEL};
 use drigs_core::model::contest::{ALL, Counts, Work, excess};
 use drigs_core::model::{
     Collect as _, Contender, Lineage, Problem, ProblemKind, Timestamp, counted,
@@ -93,6 +93,13 @@ impl Lineages {
         }
     }
 
+    /// Returns until when `own` counts as having lost an admin's choice.
+    pub fn yields_until(&self, own: &str) -> Option<Instant> {
+        let winners = self.others.values().filter(|(it, _)| it.replaces.get(own) == Some(&ALL));
+        let chosen_here = self.choices.get(own).map(|(_, at)| *at + CHOICE_HOLDS);
+        winners.map(|(_, at)| *at + MAX_GAP).chain(chosen_here).max()
+    }
+
     pub fn rivals(&self) -> impl Iterator<Item = &MachineReport> {
         recent(&self.rivals, MAX_GAP).map(|(_, report)| report)
     }
@@ -168,8 +175,9 @@ impl Lineages {
 
 /// Returns the work in the state and in the rest of the log, which may have been acknowledged although it is not applied here.
 pub async fn stored_work(raft: &Raft, cluster_id: &str) -> Option<Work> {
-    let (work, applied) = raft.read_at(|state| applied_work(state, cluster_id));
-    let (mut work, set_back) = (work?, raft.read(|state| state.counters.time_shifts.set_back));
+    let (lab, applied) =
+        raft.read_at(|state| applied_work(state, cluster_id).map(|_| state.counters.lab.clone()));
+    let (mut lab, set_back) = (lab?, raft.read(|state| state.counters.time_shifts.set_back));
     for batch in raft.batches_after(applied.index).await? {
         if batch
             .commands
@@ -178,12 +186,34 @@ pub async fn stored_work(raft: &Raft, cluster_id: &str) -> Option<Work> {
         {
             return None;
         }
-        for _ in 0..batch.commands.iter().map(writes_in).sum::<usize>() {
-            *work.writes.get_mut(cluster_id)? += 1;
-            work.date(batch.at.before(set_back));
+        for write in batch.commands.iter().flat_map(Command::user_writes) {
+            let is_request = !raft.read(|state| state.is_automatic(write));
+            lab.count_write(is_request.then(|| batch.at.before(set_back)));
         }
     }
-    Some(work)
+    Some(lab.work(cluster_id))
+}
+
+/// Implements [`Check`](drigs_client::rpc::known_cluster::Check). `has_ended` says whether a cluster has given way.
+pub fn check_client(
+    known: Lineage,
+    own: Lineage,
+    level: u32,
+    has_ended: impl FnOnce(&String) -> bool,
+) -> Result<Lineage, ApiError> {
+    let (id, own_id) = (&known.cluster_id, &own.cluster_id);
+    // Below that level, the client would take this cluster's older controllers for another cluster's.
+    let is_needless = id.is_empty() && (own.rebuilds == 0 || level < REQUESTS_LEVEL);
+    if is_needless || own_id.is_empty() || id == own_id {
+        return Ok(known);
+    }
+    if own.is_newer_than(&known) || has_ended(id) {
+        return Ok(own);
+    }
+    let message = format!(
+        "it belongs to cluster {own_id}, but you have used the newer cluster {id} of this lab; start that cluster's machines, or ask an admin. To go back, without the work that only it has, delete ca-*.cluster beside your login's config.yaml"
+    );
+    Err(ApiError::new(ErrorKind::Unavailable, message))
 }
 
 /// Adapts the answer to an older agent of another lineage, which gives way to any newer leader, whatever it loses.
@@ -203,14 +233,6 @@ pub fn fresh_ids(counters: &Counters) -> Option<FreshIds> {
     Some(FreshIds { job, attempt: counters.doubtful_attempts.saturating_add(1) })
 }
 
-fn writes_in(command: &Command) -> usize {
-    match command {
-        Command::Once { command, .. } => writes_in(command),
-        Command::Keyed { commands, .. } => commands.iter().map(writes_in).sum(),
-        _ => command.is_user_write().into(),
-    }
-}
-
 fn applied_work(state: &State, cluster_id: &str) -> Option<Work> {
     (state.counters.feature_level >= REBUILDS_LEVEL).then(|| state.counters.lab.work(cluster_id))
 }
@@ -221,11 +243,58 @@ fn loss(of: &Contender, other: &Contender) -> String {
         return String::from("an unknown number of writes that the other lacks");
     };
     let count = excess(&own.writes, &theirs.writes);
-    let last = (count > 0 && own.is_dated)
-        .then(|| format!(" (the last at {})", rfc3339(own.written_at.0)));
+    let last = (excess(&own.requested(), &theirs.writes) > 0 && own.is_dated)
+        .then(|| format!(" (the last request at {})", rfc3339(own.written_at.0)));
     format!("{} that the other lacks{}", counted(count, "write"), last.unwrap_or_default())
 }
 
 fn recent<T>(all: &Recent<T>, limit: Duration) -> impl Iterator<Item = (&String, &T)> {
     all.iter().filter(move |(_, (_, at))| at.elapsed() < limit).map(|(id, (it, _))| (id, it))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_older_cluster_that_has_not_won_refuses_a_client() {
+        let lineage = |id: &str| Lineage {
+            cluster_id: id.into(),
+            rebuilds: id.parse().unwrap_or(0),
+            ..Lineage::default()
+        };
+        for (known, own, has_ended, expected) in [
+            ("", "0", false, Some("")),
+            ("", "1", false, Some("1")),
+            ("1", "1", false, Some("1")),
+            ("1", "2", false, Some("2")),
+            ("1", "", false, Some("1")),
+            ("1", "0", false, None),
+            ("1", "0", true, Some("0")),
+        ] {
+            let checked = check_client(lineage(known), lineage(own), REQUESTS_LEVEL, |_| has_ended);
+            assert_eq!(checked.ok(), expected.map(lineage), "{known} at {own}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_loser_of_a_confirmed_choice_yields() {
+        let cluster = |id: &str| Contender {
+            lineage: Lineage { cluster_id: id.into(), ..Lineage::default() },
+            has_leader: true,
+            ..Contender::default()
+        };
+        let mut lineages = Lineages::default();
+        lineages.others.insert("other".into(), (cluster("other"), Instant::now()));
+        for (winner, loser, yields) in
+            [("other", None, false), ("other", Some("own"), true), ("own", Some("other"), false)]
+        {
+            let choice = ClusterChoice {
+                cluster_id: winner.into(),
+                losers: Vec::from_iter(loser.map(String::from)),
+            };
+            lineages.choose(&choice, cluster("own")).unwrap();
+            assert_eq!(lineages.yields_until("own").is_some(), yields);
+        }
+    }
 }

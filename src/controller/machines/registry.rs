@@ -32,11 +32,13 @@ pub struct Machine {
     /// When and why the machine's new controller could not be added.
     pub failure: Option<(Instant, String)>,
     upgrade: Option<(Instant, UpgradeOrder)>,
+    /// The set-aside directory that an admin wants deleted.
+    deletion: Option<(Instant, String)>,
     /// Whether another machine has reported with this one's address, as after a reinstallation.
     is_replaced: bool,
 }
 
-/// Time without a report after which a machine is offline, and for which an upgrade order holds.
+/// Time without a report after which a machine is offline, and for which an order holds.
 const TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_MACHINES: usize = 1000;
 
@@ -134,6 +136,7 @@ impl Machine {
             rejects_dates: false,
             failure: None,
             upgrade: None,
+            deletion: None,
             is_replaced: false,
         }
     }
@@ -178,6 +181,14 @@ impl Machine {
 
     pub fn upgrade(&self) -> Option<&UpgradeOrder> {
         self.upgrade.as_ref().filter(|(at, _)| at.elapsed() < TIMEOUT).map(|(_, order)| order)
+    }
+
+    pub fn order_deletion(&mut self, name: String) {
+        self.deletion = Some((Instant::now(), name));
+    }
+
+    pub fn take_deletion(&mut self) -> Option<String> {
+        self.deletion.take().filter(|(at, _)| at.elapsed() < TIMEOUT).map(|(_, name)| name)
     }
 
     /// Stores or prolongs an order, and returns whether it is new. Fails while another one is in progress.

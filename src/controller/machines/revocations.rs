@@ -1,9 +1,6 @@
 //! Exchanges the lab's [`Revocations`] with its machines.
 
-use std::{
-    io::{self, Write as _},
-    time::Duration,
-};
+use std::time::Duration;
 
 use tracing::warn;
 
@@ -12,6 +9,7 @@ use drigs_client::api::{
     ApiError,
     machines::{MachineHealth, files},
 };
+use drigs_client::durable;
 use drigs_core::level::REBUILDS_LEVEL;
 use drigs_core::model::{LabChange, Problem, ProblemKind, revocations::Revocations};
 use drigs_core::state::{Command, State};
@@ -44,14 +42,8 @@ pub async fn publish(raft: &Raft) {
     while raft.host().is_some() {
         if let Some(all) = unless_equal(raft, digest) {
             digest = all.digest();
-            let dir = raft.dir().to_owned();
-            let write = move || -> io::Result<()> {
-                let mut file = tempfile::NamedTempFile::new_in(&dir)?;
-                file.write_all(&serde_json::to_vec(&all)?)?;
-                file.as_file().sync_all()?;
-                file.persist(dir.join(files::REVOCATIONS))?;
-                std::fs::File::open(dir)?.sync_all()
-            };
+            let path = raft.dir().join(files::REVOCATIONS);
+            let write = move || durable::replace(&path, &serde_json::to_vec(&all)?, 0o600);
             if let Err(error) = raft.executor().blocking(write).await.flatten() {
                 warn!(%error, "cannot save the list of revoked tokens");
             }

@@ -4,9 +4,10 @@ use std::{fs, io, path::Path, sync::Arc};
 
 use anyhow::Context as _;
 use tokio_util::sync::CancellationToken;
+use tracing::warn;
 use uuid::Uuid;
 
-use super::{Autopilot, programs};
+use super::{Autopilot, contender::stored_work, programs};
 use crate::{
     ControllerServices,
     auth::{
@@ -24,10 +25,12 @@ use drigs_client::api::{
     Api as _, ApiError, Consistency, ErrorKind, SecretValue, WorkerAction,
     machines::{
         ChoiceEffects, ClusterChoice, KeyFiles, MachineJoin, MachineJoined, MachineOrders,
-        MachineReport, MachineView, MachineWorker, Management, ProgramChunk, UpgradeOrder,
+        MachineReport, MachineView, MachineWorker, Management, ProgramChunk, SetAsideId,
+        UpgradeOrder, files,
     },
 };
-use drigs_client::rpc::{admit::Credentials, machines::MachineHandler};
+use drigs_client::durable;
+use drigs_client::rpc::{admit::Credentials, known_cluster, machines::MachineHandler};
 use drigs_core::model::{
     Collect as _, Grant, Millis, Role, Sort as _, TokenChange, TokenHash, TokenName,
 };
@@ -78,6 +81,25 @@ impl MachineService {
 
     pub fn is_managed(&self) -> bool {
         self.managed.is_some()
+    }
+
+    pub fn client_check(&self) -> Option<known_cluster::Check> {
+        let autopilot = self.managed.as_ref()?.autopilot.clone();
+        Some(Arc::new(move |known| autopilot.check_client(known)))
+    }
+
+    /// Tells the agent all that this controller may have acknowledged. Raft must have stopped.
+    pub async fn save_final_work(&self) {
+        let raft = &self.replica.raft;
+        if self.is_managed()
+            && let Some(work) = stored_work(raft, &raft.cluster_id()).await
+        {
+            let path = raft.dir().join(files::FINAL_WORK);
+            let save = move || durable::replace(&path, &serde_json::to_vec(&work)?, 0o600);
+            if let Err(error) = raft.executor().blocking(save).await.flatten() {
+                warn!(%error, "cannot save the number of writes");
+            }
+        }
     }
 
     fn managed(&self) -> Result<&Managed, ApiError> {
@@ -284,6 +306,21 @@ impl MachineHandler for MachineService {
             principal.audit("choose a cluster", choice.cluster_id, &effects);
         }
         effects
+    }
+
+    async fn delete_set_aside(&self, caller: Credentials, id: SetAsideId) -> Result<(), ApiError> {
+        let (principal, autopilot) = (self.admin(&caller).await?, &self.managed()?.autopilot);
+        self.replica.read_barrier().await?;
+        let mut registry = autopilot.registry.lock();
+        let machine = registry.get_mut(id.machine).filter(|it| it.is_online());
+        let machine = machine.ok_or_else(|| unavailable("the machine is offline; start it"))?;
+        principal.audit(
+            "delete set-aside data",
+            format!("{} on {}", id.name, machine.report.name),
+            &Ok(()),
+        );
+        machine.order_deletion(id.name);
+        Ok(())
     }
 
     async fn upgrade(

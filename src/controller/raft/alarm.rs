@@ -6,20 +6,32 @@ use std::sync::{
 };
 
 use crate::raft::Fatal;
+use drigs_client::api::machines::EXIT_DAMAGED;
 
 /// Reports the first fatal error. Later errors, and errors during shutdown, are ignored.
 #[derive(Clone)]
 pub struct Alarm {
     silent: Arc<AtomicBool>,
     on_fatal: Arc<dyn Fn(Fatal) + Send + Sync>,
+    /// Whether to use [`EXIT_DAMAGED`]. The units of other controllers do not know that code.
+    pub is_managed: bool,
 }
 
 impl Alarm {
     pub fn new(on_fatal: Arc<dyn Fn(Fatal) + Send + Sync>) -> Self {
-        Alarm { silent: Arc::default(), on_fatal }
+        Alarm { silent: Arc::default(), on_fatal, is_managed: false }
     }
 
-    pub fn raise(&self, fatal: Fatal) {
+    /// Reports that the controller can never run again with its data.
+    pub fn raise_damage(&self, message: String) {
+        let exit_code = if self.is_managed { EXIT_DAMAGED } else { Fatal::IDENTITY };
+        self.raise(Fatal { exit_code, message });
+    }
+
+    pub fn raise(&self, mut fatal: Fatal) {
+        if fatal.exit_code == EXIT_DAMAGED && !self.is_managed {
+            fatal.exit_code = Fatal::STORAGE;
+        }
         if !self.silence() {
             (self.on_fatal)(fatal);
         }

@@ -44,6 +44,7 @@ enum Step {
     /// Bootstrap is finished: this controller now belongs to a cluster, whose leader will send it the Raft log.
     Joined,
     Rejected(String),
+    DataLost(String),
 }
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -60,6 +61,7 @@ impl Bootstrap {
                 Step::Rejected(message) => {
                     return self.alarm.raise(Fatal { exit_code: Fatal::IDENTITY, message });
                 }
+                Step::DataLost(message) => return self.alarm.raise_damage(message),
                 Step::Initialize => match self.initialize().await {
                     Ok(cluster_id) => {
                         info!(%cluster_id, "bootstrapped a new cluster");
@@ -114,7 +116,7 @@ impl Bootstrap {
             return Step::Joined;
         }
         if voters.contains(&id) || existing.sender_is_member {
-            return Step::Rejected(format!(
+            return Step::DataLost(format!(
                 "controller {id} is a member of cluster {cluster_id}, but the data directory {} is empty. If its data is elsewhere (another --data-dir, an unmounted disk), start it with that data. \
                  If the data is lost, ID {id} must not be used again: run `drigs cluster remove {id}`, start the controller with a new ID, then run `drigs cluster add`",
                 self.network.dir.path().display()

@@ -2,7 +2,7 @@
 
 use crate::raft::NodeId;
 use crate::store;
-use drigs_client::api::{ApiError, ErrorKind};
+use drigs_client::api::{ApiError, ErrorKind, machines::EXIT_DAMAGED};
 
 /// An error while opening a Raft replica.
 #[derive(Debug, thiserror::Error)]
@@ -93,6 +93,7 @@ impl Fatal {
             | OtherNode { .. }
             | Recovering { .. }
             | Workers { .. } => Fatal::IDENTITY,
+            store::Error::Corrupt { .. } => EXIT_DAMAGED,
             _ => Fatal::STORAGE,
         };
         Fatal { exit_code, message: error.to_string() }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tonic::{Status, metadata::MetadataMap};
 
 use crate::raft::{Fatal, NodeId, alarm::Alarm};
-use crate::store::DataDir;
+use crate::store::{self, DataDir};
 use drigs_core::model::lineage::{self, Relation};
 
 /// The reason why a controller must stop participating in the cluster.
@@ -39,11 +39,18 @@ pub struct Evictor {
     pub is_managed: bool,
 }
 
+/// Ends the stored reason of a controller whose data is at fault, so it must not change.
 const REPLACE_HINT: &str = "This controller must not vote again: start a controller with an empty directory and a new ID, then run `drigs cluster replace`";
 const REASON_HEADER: &str = "drigs-verdict";
 const CLUSTER_HEADER: &str = "drigs-judge";
 const REMOVED: &str = "removed";
 const SUPERSEDED: &str = "left-behind";
+
+/// Whether a data directory does not open because its data is damaged or outdated.
+pub fn is_damage(error: &store::Error) -> bool {
+    matches!(error, store::Error::Corrupt { .. })
+        || matches!(error, store::Error::Dismissed { why, .. } if why.ends_with(REPLACE_HINT))
+}
 
 /// Returns the gRPC error for a request from a controller that was removed from `cluster_id`.
 pub fn refuse_removed(sender: NodeId, cluster_id: &str) -> Status {
@@ -115,7 +122,14 @@ impl Evictor {
         {
             message += &format!(" (cannot record this in the data directory: {error})");
         }
-        self.alarm.raise(Fatal { exit_code: Fatal::IDENTITY, message });
+        match eviction {
+            Eviction::LostEntries { .. } | Eviction::Diverged { .. } => {
+                self.alarm.raise_damage(message)
+            }
+            Eviction::Removed | Eviction::Superseded(_) | Eviction::Duplicate => {
+                self.alarm.raise(Fatal { exit_code: Fatal::IDENTITY, message });
+            }
+        }
     }
 
     pub fn describe(&self, eviction: &Eviction) -> String {

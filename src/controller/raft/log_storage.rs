@@ -25,11 +25,13 @@ use crate::store::{Done, Error, LogDb, LogSize, Record};
 use drigs_client::rpc::convert::decode_batch;
 use drigs_core::state::Batch;
 
-#[derive(Clone, Debug)]
+#[derive(Clone, derive_more::Debug)]
 pub struct LogStorage {
     db: LogDb,
     cache: Arc<Mutex<LogCache>>,
     executor: BlockingExecutor,
+    #[debug(skip)]
+    failed: Arc<dyn Fn(&Error) + Send + Sync>,
 }
 
 /// Cache of the newest log entries and the log's metadata.
@@ -63,7 +65,7 @@ impl LogStorage {
         executor: &BlockingExecutor,
         failed: Arc<dyn Fn(&Error) + Send + Sync>,
     ) -> Result<LogStorage, Error> {
-        let (db, contents) = LogDb::open(path, max_bytes, executor, failed)?;
+        let (db, contents) = LogDb::open(path, max_bytes, executor, failed.clone())?;
         let mut cache = LogCache {
             durable: contents.last.map(|last| last.index),
             max_bytes,
@@ -77,7 +79,12 @@ impl LogStorage {
         for record in &contents.tail {
             cache.push(decode(record)?);
         }
-        Ok(LogStorage { db, cache: Arc::new(Mutex::new(cache)), executor: executor.clone() })
+        Ok(LogStorage {
+            db,
+            cache: Arc::new(Mutex::new(cache)),
+            executor: executor.clone(),
+            failed,
+        })
     }
 
     /// Whether the log has never held an entry or a vote.
@@ -140,7 +147,12 @@ impl LogStorage {
             }
             Ok(entries)
         };
-        Ok(self.executor.blocking(read).await??)
+        let entries = self.executor.blocking(read).await?;
+        // openraft would keep only the error's text.
+        if let Err(error @ Error::Corrupt { .. }) = &entries {
+            (self.failed)(error);
+        }
+        Ok(entries?)
     }
 }
 

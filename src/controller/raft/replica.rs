@@ -97,17 +97,17 @@ impl Replica {
     pub async fn open(config: Config) -> Result<Arc<Replica>, OpenError> {
         config.check()?;
         let config = Arc::new(config);
-        let alarm = Alarm::new(config.on_fatal.clone());
+        let mut alarm = Alarm::new(config.on_fatal.clone());
+        alarm.is_managed = Host::find(&config.data_dir).is_some();
         let (paths, alarm_handle) = (config.clone(), alarm.clone());
         let opened = config.hands.blocking(move || open_files(&paths, &alarm_handle)).await;
         let opened = opened.map_err(|error| OpenError::Start(error.to_string()))?;
         if let Err(OpenError::Store(error)) = &opened {
-            let mut fatal = Fatal::from_store(error);
-            // A restart cannot fix corruption that is found at startup.
-            if matches!(error, store::Error::Corrupt { .. }) {
-                fatal.exit_code = Fatal::IDENTITY;
-            }
-            if fatal.exit_code == Fatal::IDENTITY {
+            let fatal = Fatal::from_store(error);
+            // A restart cannot fix damage that is found at startup.
+            if super::eviction::is_damage(error) {
+                alarm.raise_damage(fatal.message);
+            } else if fatal.exit_code == Fatal::IDENTITY {
                 alarm.raise(fatal);
             }
         }
@@ -245,7 +245,7 @@ fn open_files(config: &Config, alarm: &Alarm) -> Result<Opened, OpenError> {
     let dir = Arc::new(DataDir::open(&config.data_dir, config.node_id)?);
     let alarm_handle = alarm.clone();
     let failed = move |error: &crate::store::Error| {
-        alarm_handle.raise(Fatal { exit_code: Fatal::STORAGE, message: error.to_string() });
+        alarm_handle.raise(Fatal::from_store(error));
     };
     let log = LogStorage::open(&dir.log(), config.recent_bytes, &config.hands, Arc::new(failed))?;
     let alarm_handle = alarm.clone();
@@ -420,6 +420,6 @@ async fn run_deferred_check(check: store::Check, config: Arc<Config>, alarm: Ala
     tokio::time::sleep(config.check_after).await;
     // The outer error occurs only when the process is exiting.
     if let Ok(Err(error)) = config.hands.blocking(move || check.run()).await {
-        alarm.raise(Fatal { exit_code: Fatal::STORAGE, message: error.to_string() });
+        alarm.raise(Fatal::from_store(&error));
     }
 }

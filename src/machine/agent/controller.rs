@@ -24,6 +24,7 @@ use drigs_worker::system::clock::wall_clock;
 
 /// What to do if a move finds no quorum.
 pub const MOVE_REMEDY: &str = "if most controllers have new addresses, run the same `sudo drigs join --moved NAME=ADDRESS,...` on every machine; if they are lost, see `--recover` in `drigs help init`";
+pub const MOVED_DATA_REMEDY: &str = "if you have moved the data, and the original will never run again, run `sudo drigs join --moved-data` on this machine";
 const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A part of the controller's `node.json`.
@@ -31,6 +32,8 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Node {
     pub node_id: u64,
     pub cluster_id: Option<String>,
+    /// The inode number of the data directory, in hexadecimal.
+    home: Option<String>,
 }
 
 pub fn node(layout: &Layout) -> anyhow::Result<Node> {
@@ -39,6 +42,12 @@ pub fn node(layout: &Layout) -> anyhow::Result<Node> {
 
 pub fn cluster_id(layout: &Layout) -> Option<String> {
     node(layout).ok()?.cluster_id
+}
+
+/// Whether the controller refuses its data directory as a copy.
+pub fn is_copied(layout: &Layout) -> bool {
+    let home = node(layout).ok().and_then(|it| u64::from_str_radix(&it.home?, 16).ok());
+    home.zip(layout.controller().metadata().ok()).is_some_and(|(home, dir)| home != dir.ino())
 }
 
 /// Creates the data directory, and marks it as managed.

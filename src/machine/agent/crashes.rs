@@ -14,7 +14,8 @@ use drigs_worker::system::clock::{boot_id, wall_clock};
 pub const CRASH_PERIOD: Duration = Duration::from_secs(3600);
 pub const MAX_CRASHES: usize = 2;
 const MIN_RECOVERY: Duration = Duration::from_secs(20);
-/// How a controller's advice begins when its data is damaged, outdated or gone. Earlier releases use the same words.
+/// How a controller's advice begins when its data is damaged, outdated or gone. Releases up to 0.6.0 have no exit code for
+/// that, and their agents look for these words.
 pub const REPLACEMENT_ADVICE: [&str; 3] = [
     ": move the data directory away",
     ". This controller must not vote again",

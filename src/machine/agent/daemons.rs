@@ -11,11 +11,13 @@ use crate::{
     service::{Found, Service},
     services::Services,
 };
-use drigs_client::api::machines::MachineView;
+use drigs_client::api::machines::{EXIT_DAMAGED, MachineView};
 
 pub struct Daemons {
     layout: Layout,
     services: Services,
+    /// The hash of the agent's own program.
+    program: String,
     starts: BTreeMap<Service, Start>,
 }
 
@@ -26,15 +28,22 @@ struct Start {
     crashes: Vec<Instant>,
     /// The error with which it last exited, if it gave one.
     error: Option<String>,
+    exit_code: Option<i32>,
+    is_damaged: bool,
 }
 
 const MAX_FAILURES: u32 = 3;
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 
 impl Daemons {
-    pub fn new(layout: &Layout, foreground: bool) -> Daemons {
+    pub fn new(layout: &Layout, foreground: bool, program: &str) -> Daemons {
         let services = Services::new(layout, foreground);
-        Daemons { layout: layout.clone(), services, starts: BTreeMap::new() }
+        Daemons {
+            layout: layout.clone(),
+            services,
+            program: program.to_owned(),
+            starts: BTreeMap::new(),
+        }
     }
 
     /// Starts, restarts or, without a launch, stops a daemon.
@@ -49,12 +58,23 @@ impl Daemons {
         let Some(launch) = launch else { return remove(&file) };
         let is_controller = service == Service::Controller;
         save(&file, &launch, if is_controller { Readers::Controller } else { Readers::Owner })?;
+        let exit_code = self.services.exit_code(service).await?;
         let found = self.services.start(service).await?;
         self.record(service, found);
-        if let (Found::Failed, Some(start)) = (found, self.starts.get_mut(&service)) {
+        let Some(start) = self.starts.get_mut(&service) else { return Ok(()) };
+        // systemd forgets the code when it restarts a unit, so an earlier one of this series of failures counts.
+        start.exit_code = exit_code.or(start.exit_code.filter(|_| start.failures > 0));
+        if found == Found::Failed {
             start.error = self.services.last_error(service).await;
+            let may_be_released = launch.program != self.program;
+            start.is_damaged = is_controller
+                && is_damage(start.exit_code, start.error.as_deref(), may_be_released);
         }
         Ok(())
+    }
+
+    pub fn has_exited_damaged(&self, service: Service) -> bool {
+        self.starts.get(&service).is_some_and(|it| it.is_damaged)
     }
 
     pub fn last_error(&self, service: Service) -> Option<&str> {
@@ -70,8 +90,7 @@ impl Daemons {
 
     /// Whether the controller keeps exiting because of its data.
     pub fn is_controller_damaged(&self) -> bool {
-        !self.has_recovered(Service::Controller)
-            && self.last_error(Service::Controller).and_then(damage).is_some()
+        !self.has_recovered(Service::Controller) && self.has_exited_damaged(Service::Controller)
     }
 
     pub fn record(&mut self, service: Service, found: Found) {
@@ -81,6 +100,8 @@ impl Daemons {
             failures: 0,
             crashes: Vec::new(),
             error: None,
+            exit_code: None,
+            is_damaged: false,
         });
         match found {
             Found::Running if start.at.elapsed() >= STABLE_AFTER => start.failures = 0,
@@ -145,5 +166,23 @@ impl Daemons {
             Services::Children(..) => self.services.stop_all().await,
             Services::Systemd(_) => Ok(()),
         }
+    }
+}
+
+fn is_damage(exit_code: Option<i32>, error: Option<&str>, may_be_released: bool) -> bool {
+    exit_code == Some(EXIT_DAMAGED) || may_be_released && error.and_then(damage).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_released_controller_is_judged_by_its_words() {
+        let advice = Some("log.db is damaged: move the data directory away");
+        assert!(is_damage(Some(EXIT_DAMAGED), None, false));
+        assert!(is_damage(Some(78), advice, true));
+        assert!(!is_damage(Some(78), advice, false));
+        assert!(!is_damage(Some(74), Some("the disk is full"), true));
     }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
+use super::controller::MOVED_DATA_REMEDY;
 use crate::{
     cluster::Cluster,
     layout::Layout,
@@ -52,6 +53,20 @@ async fn stays_online(mut ask: impl AsyncFnMut() -> Option<bool>) -> bool {
     ask().await == Some(true)
 }
 
+/// Whether a worker reports after this call has begun. `silence` returns the age of its last report, unless it is unreachable.
+pub async fn is_heard_again(mut silence: impl AsyncFnMut() -> Option<Duration>) -> bool {
+    let started = Instant::now();
+    while started.elapsed() < WATCH_PERIOD {
+        let waited = started.elapsed();
+        match silence().await {
+            None => break,
+            Some(age) if age < waited => return true,
+            Some(_) => sleep(INTERVAL).await,
+        }
+    }
+    false
+}
+
 /// Returns why the daemons must not start, given the result of [`is_in_use`].
 pub fn conflict(layout: &Layout, is_in_use: bool) -> Option<String> {
     const REMEDY: &str = "To make this a machine of its own, run `drigs leave`, and join again";
@@ -59,7 +74,10 @@ pub fn conflict(layout: &Layout, is_in_use: bool) -> Option<String> {
         _ if is_in_use => {
             Some(format!("its disk was copied from a machine that is online. {REMEDY}"))
         }
-        Err(copied) => Some(format!("{copied}. {REMEDY}")),
+        Err(_) => Some(format!(
+            "{} was copied or moved; {MOVED_DATA_REMEDY}. A copy cannot run beside its original. {REMEDY}",
+            layout.worker().display()
+        )),
         Ok(()) => None,
     }
 }
@@ -67,6 +85,14 @@ pub fn conflict(layout: &Layout, is_in_use: bool) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_report_from_before_a_move_shows_no_copy() {
+        let stopped = Instant::now();
+        assert!(!is_heard_again(async || Some(stopped.elapsed())).await);
+        assert!(!is_heard_again(async || None).await);
+        assert!(is_heard_again(async || Some(3 * INTERVAL)).await);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn only_an_answer_after_the_watch_period_shows_a_copy() {

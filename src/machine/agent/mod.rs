@@ -1,6 +1,7 @@
 //! The machine agent. Each round brings the daemons in line with the stored state, reports to the controllers, and stores their orders.
-//! Starting needs no contact with the cluster, so all machines can boot at once.
+//! Starting waits only [briefly](asking) for the cluster, so all machines can boot at once.
 
+mod asking;
 pub mod backups;
 pub mod controller;
 mod crashes;
@@ -13,10 +14,12 @@ mod upgrade;
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::Context as _;
+use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use self::{
+    asking::Asking,
     backups::Backups,
     crashes::Starts,
     daemons::Daemons,
@@ -30,14 +33,17 @@ use crate::{
     lineage, programs,
     records::{Controller, Env, Settings, State, Status},
     service::Service,
+    set_aside::Inventory,
     termination,
 };
 use drigs_client::api::machines::{
-    KnownLineage, MachineHealth, MachineOrders, MachineReport, MachineView, Management,
+    KnownLineage, MachineHealth, MachineOrders, MachineReport, MachineView, Management, files,
 };
 use drigs_core::level::FEATURE_LEVEL;
 use drigs_core::model::{
-    Collect as _, Contender, Problem, ProblemKind, contest::Reason, revocations::Revocations,
+    Collect as _, Contender, Problem, ProblemKind,
+    contest::{Reason, Work},
+    revocations::Revocations,
 };
 use drigs_worker::agent::connection::identity::PINNED;
 use drigs_worker::system::clock::wall_clock;
@@ -53,6 +59,8 @@ struct Agent {
     backups: Backups,
     exchange: Exchange,
     starts: Starts,
+    asking: Asking,
+    set_aside: Inventory,
     revocations: Revocations,
     /// The digest of the leader's revocations.
     leader_revocations: Option<u64>,
@@ -76,6 +84,8 @@ pub async fn run(layout: Layout) -> anyhow::Result<()> {
     let (mut agent, mut logged) = (Agent::load(layout.clone())?, None);
     agent.starts = Starts::add(&layout, &agent.state.program);
     stop.run_until_cancelled(agent.wait_until_unique()).await.transpose()?;
+    agent.asking = Asking::begin(&layout, &agent.settings, &agent.state);
+    agent.set_aside.update(&layout, None).await?;
     while !stop.is_cancelled() && layout.settings().exists() {
         if link(&layout.agent_program(), &layout.program(&agent.state.program))? {
             info!("restarting with the new program");
@@ -110,6 +120,21 @@ pub async fn check(layout: Layout) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Whether a worker with this stopped machine's identity reports to the cluster. False if the cluster does not answer.
+pub async fn has_twin(layout: Layout) -> anyhow::Result<bool> {
+    let mut agent = Agent::load(layout)?;
+    let (report, client) = (agent.report()?, &agent.cluster.machines);
+    let silence = async || {
+        let replies = agent.state.members.iter().map(|at| client.report(at.clone(), &report));
+        let replies = join_all(replies).await;
+        replies
+            .into_iter()
+            .find_map(|it| it.ok()?.view?.worker?.heard_ms_ago)
+            .map(Duration::from_millis)
+    };
+    Ok(identity::is_heard_again(silence).await)
+}
+
 impl Agent {
     fn load(layout: Layout) -> anyhow::Result<Agent> {
         let (settings, state): (Settings, State) =
@@ -117,11 +142,13 @@ impl Agent {
         Ok(Agent {
             management: load_if_present(&layout.management())?,
             cluster: Cluster::new(&layout, &settings, &state.members)?,
-            daemons: Daemons::new(&layout, settings.foreground),
+            daemons: Daemons::new(&layout, settings.foreground, &state.program),
             upgrade: Upgrade::new(layout.clone()),
             backups: Backups::new(layout.clone()),
             exchange: Exchange::default(),
             starts: Starts::default(),
+            asking: Asking::default(),
+            set_aside: Inventory::default(),
             revocations: Revocations::default(),
             leader_revocations: None,
             problems: Vec::new(),
@@ -164,6 +191,9 @@ impl Agent {
         results.push(lineage::keep_revocations(&self.layout, &mut self.revocations));
         let asked_at = Instant::now();
         let orders = self.exchange().await;
+        results.push(self.asking.update(&self.layout, orders.as_ref().ok()));
+        let deletion = orders.as_ref().ok().and_then(|it| it.delete_set_aside.clone());
+        results.push(self.set_aside.update(&self.layout, deletion).await);
         let view = orders.as_ref().ok().and_then(|orders| orders.view.clone());
         let fault = self.daemons.failure(None).or_else(|| match (&orders, &view) {
             _ if is_moving => {
@@ -171,6 +201,9 @@ impl Agent {
             }
             (Err(error), _) => Some(format!("{error:#}")),
             (Ok(_), None) => Some(String::from("the cluster has no leader")),
+            _ if self.asking.is_open() => {
+                Some(String::from("it is asking the other machines whether the lab was rebuilt"))
+            }
             (Ok(_), Some(view)) => self.daemons.fault(view, asked_at),
         });
         results.push(self.check_address(view.as_ref()).await);
@@ -193,6 +226,7 @@ impl Agent {
                 service,
                 cause,
                 self.daemons.last_error(service),
+                self.daemons.has_exited_damaged(service),
             )
         };
         let lasts = |(service, _): &(Service, String)| match service {
@@ -204,7 +238,7 @@ impl Agent {
             .filter(lasts)
             .map(of_crash)
             .chain(errors)
-            .chain(lineage::problem(&self.layout));
+            .chain(lineage::problem(&self.layout, &self.settings.name));
         let found = problems::limit(found);
         for problem in found.iter().filter(|it| !self.problems.contains(it)) {
             warn!(%problem, "the machine has a problem");
@@ -286,7 +320,7 @@ impl Agent {
             self.daemons.run(Service::Controller, None).await?;
             return match is_damaged && self.layout.controller().exists() {
                 true => lineage::set_damaged_aside(&self.layout),
-                false => controller::retire(&self.layout),
+                false => self.retire_controller(),
             };
         };
         let env = self.controller_settings().ok_or_else(|| {
@@ -305,6 +339,15 @@ impl Agent {
             .await
     }
 
+    /// Another cluster's data is left here if giving way was interrupted. The next retired controller must not replace it.
+    fn retire_controller(&self) -> anyhow::Result<()> {
+        let own = &self.state.cluster_id;
+        match controller::cluster_id(&self.layout).is_some_and(|it| it != *own) {
+            true => lineage::set_aside(&self.layout, &format!("cluster {own} went on")).map(drop),
+            false => controller::retire(&self.layout),
+        }
+    }
+
     /// Returns the lab's variables for controllers, with this machine's changes. `None` if the machine lacks the lab's settings.
     fn controller_settings(&self) -> Option<Env> {
         let mut env = self.management.as_ref()?.controller_env.clone();
@@ -320,6 +363,9 @@ impl Agent {
 
     async fn run_worker(&mut self) -> anyhow::Result<()> {
         let pinned = self.pin_worker();
+        if self.asking.is_open() && !self.settings.leaving {
+            return pinned;
+        }
         let env = launch::worker_env(&self.layout, &self.settings, &self.state.worker_join);
         let launch = Launch {
             program: self.upgrade.tried_state(&self.state).program,
@@ -337,7 +383,7 @@ impl Agent {
         if let Some(cluster_id) = controller::cluster_id(&self.layout)
             && self.state.controller.is_some()
         {
-            self.state.cluster_id = cluster_id;
+            self.state.set_cluster(&cluster_id);
         }
         let Agent { settings, state, .. } = &self;
         anyhow::ensure!(!state.cluster_id.is_empty(), "the controller is starting");
@@ -366,6 +412,8 @@ impl Agent {
                 now: Some(wall_clock()),
                 is_damaged: self.daemons.is_controller_damaged(),
                 contenders: self.exchange.contenders.clone(),
+                set_aside: self.set_aside.list(),
+                former_clusters: state.former_clusters.clone(),
                 revocations_digest: digest,
                 revocations: digest
                     .filter(|_| digest != self.leader_revocations)
@@ -401,15 +449,8 @@ impl Agent {
         report: &MachineReport,
         mut own: Contender,
     ) -> anyhow::Result<()> {
+        self.stop_and_count(report, &mut own).await?;
         let client = &self.cluster.machines;
-        // The round may have waited for seconds since its answer.
-        if let (Some(address), Some(_)) = (&report.address, report.controller)
-            && let Ok(latest) = client.report(address.clone(), report).await
-            && let Some(latest) = latest.contender.filter(|it| it.own_writes() > own.own_writes())
-        {
-            own.work = latest.work;
-        }
-        self.daemons.run(Service::Controller, None).await?;
         // This report passes a choice on to the winner, for the machines that follow later.
         let mut report = report.clone();
         report.health.iter_mut().for_each(|it| it.contenders = vec![own.clone()]);
@@ -441,6 +482,30 @@ impl Agent {
         lineage::set_aside(&self.layout, &why).map(drop)
     }
 
+    /// Stops the controller, and gives `own` the writes that it has accepted until its end.
+    async fn stop_and_count(
+        &mut self,
+        report: &MachineReport,
+        own: &mut Contender,
+    ) -> anyhow::Result<()> {
+        let (file, mut report) = (self.layout.controller().join(files::FINAL_WORK), report.clone());
+        remove(&file)?;
+        // From this report, the controller learns of a choice that was sent to the winner.
+        report.health.iter_mut().for_each(|it| it.contenders.clone_from(&self.exchange.contenders));
+        let was_running = match report.address.clone().filter(|_| report.controller.is_some()) {
+            Some(address) => self.cluster.machines.report(address, &report).await.is_ok(),
+            None => false,
+        };
+        self.daemons.run(Service::Controller, None).await?;
+        match load_if_present::<Work>(&file)? {
+            // A follower can be behind its leader.
+            Some(work) if work.writes.get(&report.cluster_id).copied() < own.own_writes() => {}
+            None if !was_running => {}
+            last => own.work = last,
+        }
+        Ok(())
+    }
+
     /// Returns the state with what a leader says about its cluster. The `moved` addresses hold until the leader lists them.
     fn follow(
         &self,
@@ -455,8 +520,7 @@ impl Agent {
         }
         state.ids = orders.members.clone().into_iter().chain(moved).into_map();
         state.members = state.ids.values().cloned().collect();
-        if std::mem::replace(&mut state.cluster_id, orders.cluster_id.clone()) != orders.cluster_id
-        {
+        if state.set_cluster(&orders.cluster_id) {
             state.controllers.clear();
         }
         if let Some(Contender { lineage, .. }) = &orders.contender {
@@ -504,7 +568,7 @@ impl Agent {
             (orders.start_controller, &self.settings.endpoint, &state.controller)
         {
             info!(id, "starting a controller");
-            controller::retire(&self.layout)?;
+            self.retire_controller()?;
             let peers = state.ids.clone().into_iter().chain([(id, endpoint.address())]).into_map();
             state.controller = Some(Controller { id, peers });
         }

@@ -1,6 +1,9 @@
 //! Turns the agent's findings into [problems](Problem).
 
-use super::{crashes::damage, upgrade::shorten};
+use super::{
+    controller::{MOVED_DATA_REMEDY, is_copied},
+    upgrade::shorten,
+};
 use crate::{
     layout::Layout,
     records::{Env, State},
@@ -11,6 +14,8 @@ use drigs_core::model::{Bytes, Problem, ProblemKind};
 
 /// The default `--storage-reserve` is a fifth of the disk, and at most this.
 const MAX_RESERVE: Bytes = Bytes::from_gib(2);
+
+const DAMAGE_REMEDY: &str = "beside a healthy majority, the machine sets that data aside and rebuilds its controller by itself; if there is none, see `--recover` and `--restore` in `drigs help init`, which can lose recent work";
 
 /// Parts of the system's and SQLite's errors, with their remedy.
 const REMEDIES: [(&[&str], &str); 5] = [
@@ -41,19 +46,20 @@ pub fn of_crash(
     service: Service,
     cause: String,
     error: Option<&str>,
+    is_damaged: bool,
 ) -> Problem {
-    let remedy = error.map_or_else(|| replace_program(layout, state), remedy_for);
+    let remedy = match error {
+        _ if is_damaged => String::from(DAMAGE_REMEDY),
+        _ if service == Service::Controller && is_copied(layout) => String::from(MOVED_DATA_REMEDY),
+        Some(error) => remedy_for(error),
+        None => replace_program(layout, state),
+    };
     let controller =
         state.controller.as_ref().filter(|_| service != Service::Worker).map(|it| it.id);
     Problem { controller, ..Problem::new(ProblemKind::Crash, cause, remedy) }
 }
 
 fn remedy_for(error: &str) -> String {
-    if damage(error).is_some() {
-        return String::from(
-            "beside a healthy majority, the machine sets that data aside and rebuilds its controller by itself; if there is none, see `--recover` and `--restore` in `drigs help init`, which can lose recent work",
-        );
-    }
     let known = REMEDIES.iter().find(|(signs, _)| signs.iter().any(|it| error.contains(it)));
     format!(
         "{}; the machine then continues by itself",
@@ -95,7 +101,7 @@ pub fn room(layout: &Layout, env: &Env) -> Bytes {
 mod tests {
     use super::*;
 
-    /// This crate does not link the controller.
+    /// A released agent may run this controller. This crate does not link the controller.
     #[test]
     fn the_controller_gives_each_advice_to_replace_it_in_one_place() {
         let eviction = include_str!("../../controller/raft/eviction.rs");

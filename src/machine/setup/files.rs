@@ -2,7 +2,8 @@
 
 use std::{
     fs::{self, File},
-    os::unix::fs::MetadataExt as _,
+    io::Write as _,
+    os::unix::fs::{MetadataExt as _, fchown},
     path::Path,
 };
 
@@ -11,16 +12,17 @@ use rustix::{
     fs::{Mode, StatVfsMountFlags, statvfs},
     process::geteuid,
 };
+use serde_json::{Map, Value};
 use tokio::process::Command;
 
 use crate::{
     is_root,
-    layout::{ACCOUNT, Layout, Readers, account, create_dir, link, remove, save, write},
+    layout::{ACCOUNT, Layout, Readers, account, create_dir, link, load, remove, save, write},
     process::output,
     programs,
     records::State,
 };
-use drigs_client::api::machines::Management;
+use drigs_client::{api::machines::Management, durable};
 
 /// Fails unless units can name the directory, all accounts can run the programs in it, and no other user can replace them.
 pub fn check_directory(layout: &Layout) -> anyhow::Result<()> {
@@ -64,7 +66,7 @@ pub fn lock_directory(layout: &Layout) -> anyhow::Result<File> {
 /// Clears what an interrupted command left, and fails if the directory has files of anyone else in the way.
 pub fn claim(layout: &Layout, adopts: bool) -> anyhow::Result<()> {
     if let Ok(adopted) = fs::read_to_string(layout.incomplete()) {
-        delete(layout, adopted != "false")?;
+        delete(layout, adopts || adopted != "false")?;
     }
     for path in layout.entries() {
         // systemd creates the packaged units' directories even if they never ran.
@@ -83,9 +85,24 @@ pub fn claim(layout: &Layout, adopts: bool) -> anyhow::Result<()> {
     write(&layout.incomplete(), adopts.to_string(), Readers::Owner)
 }
 
+/// Deletes an installation that never ran. It has made no backups and has set nothing aside, so any such data is someone else's.
 pub fn delete(layout: &Layout, keep_data: bool) -> anyhow::Result<()> {
-    let entries = layout.entries();
-    entries.iter().filter(|it| !(keep_data && is_data(layout, it))).try_for_each(|it| remove(it))
+    let (mut entries, kept) =
+        (layout.entries(), [layout.backups(), layout.set_aside(), layout.retired()]);
+    entries.retain(|it| !(kept.contains(it) || keep_data && is_data(layout, it)));
+    entries.iter().try_for_each(|it| remove(it))
+}
+
+/// Clears the field of a daemon's identity file by which it recognizes a copy.
+pub fn forget_home(path: &Path) -> anyhow::Result<()> {
+    let (mut identity, old) = (load::<Map<String, Value>>(path)?, path.metadata()?);
+    identity.insert(String::from("home"), Value::Null);
+    let write = |file: &mut File| {
+        fchown(&*file, Some(old.uid()), None)?;
+        file.write_all(&serde_json::to_vec_pretty(&identity)?)
+    };
+    durable::replace_with(path, 0o600, write)
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 fn is_data(layout: &Layout, path: &Path) -> bool {
@@ -131,4 +148,24 @@ pub async fn hand_to_controller(dir: &Path) -> anyhow::Result<()> {
             .await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn data_that_was_brought_after_an_interrupted_setup_stays() {
+        for (name, adopts) in
+            [("backups/1", false), ("set-aside/1", false), ("controller/blobs", true)]
+        {
+            let dir = tempfile::tempdir().unwrap();
+            let layout = Layout::at(dir.path().to_owned());
+            claim(&layout, false).unwrap();
+            fs::write(layout.state(), "").unwrap();
+            fs::create_dir_all(dir.path().join(name)).unwrap();
+            assert_eq!(claim(&layout, adopts).is_ok(), adopts);
+            assert!(dir.path().join(name).exists() && !layout.state().exists());
+        }
+    }
 }

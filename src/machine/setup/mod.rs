@@ -71,7 +71,17 @@ pub async fn join(mut args: JoinArgs, daemons: &clap::Command) -> anyhow::Result
         args.machine.worker_env.push(("DRIGS_EPHEMERAL".into(), "true".into()));
     }
     let prepare = async |layout: &Layout, known: Option<Settings>| match known {
-        Some(settings) => enrol::again(layout, &args, line, settings),
+        Some(settings) => {
+            let settings = enrol::again(layout, &args, line, settings)?;
+            if args.moved_data {
+                repair::accept_moved_data(layout).await?;
+            }
+            Ok(settings)
+        }
+        None if args.moved_data => bail!(
+            "no machine is set up in {}; make that a link to the moved directory",
+            layout.root.display()
+        ),
         None => enrol::machine(layout, &args, line).await,
     };
     run(&args.machine, daemons, Purpose::default(), prepare).await
@@ -116,7 +126,7 @@ async fn run(
         Ok(None) => Ok(()),
         Ok(Some((settings, status))) => finish::report(&layout, &settings, status, purpose).await,
         Err(error) => {
-            if let Err(error) = undo(&layout, args, known).await {
+            if let Err(error) = undo(&layout, args, purpose, known).await {
                 note(format!("cannot clean up: {error:#}; run `drigs leave --force`"));
             }
             if !existed {
@@ -220,7 +230,12 @@ async fn wait(
     }
 }
 
-async fn undo(layout: &Layout, args: &MachineArgs, known: Option<Settings>) -> anyhow::Result<()> {
+async fn undo(
+    layout: &Layout,
+    args: &MachineArgs,
+    purpose: Purpose,
+    known: Option<Settings>,
+) -> anyhow::Result<()> {
     match (known, load_if_present::<Settings>(&layout.settings())?) {
         (Some(known), _) => {
             if save(&layout.settings(), &known, Readers::Owner)? {
@@ -235,7 +250,7 @@ async fn undo(layout: &Layout, args: &MachineArgs, known: Option<Settings>) -> a
         }
         (None, Some(settings)) => {
             note("removing this machine again");
-            leave::abandon(layout, settings).await
+            leave::abandon(layout, settings, purpose.rebuilds).await
         }
     }
 }

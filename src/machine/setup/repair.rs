@@ -1,4 +1,4 @@
-//! `drigs join --program` and `--moved`: repairs that change only this machine's files, and so need no quorum.
+//! `drigs join --program`, `--moved` and `--moved-data`: repairs that change only this machine's files, and so need no quorum.
 
 use std::{
     collections::BTreeMap,
@@ -12,8 +12,9 @@ use anyhow::{Context as _, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep};
 
-use super::options;
+use super::{files, options};
 use crate::{
+    agent::{self, controller},
     args::JoinArgs,
     layout::{Layout, Readers, link, load, load_if_present, remove, save},
     note, programs,
@@ -23,6 +24,7 @@ use crate::{
 };
 use drigs_client::package;
 use drigs_core::model::Collect as _;
+use drigs_worker::agent::connection::identity::Identity;
 
 /// Time for which a new program must run without an obvious failure.
 const WATCH_PERIOD: Duration = Duration::from_secs(8);
@@ -87,6 +89,36 @@ pub async fn run(args: &mut JoinArgs) -> anyhow::Result<()> {
              Then `sudo drigs join` renews your login, and `drigs user create NAME` those of others",
             settings.name
         ));
+    }
+    Ok(())
+}
+
+/// Lets the daemons accept their data directories on another disk.
+pub async fn accept_moved_data(layout: &Layout) -> anyhow::Result<()> {
+    // The link names the directory in which the machine last ran. Cached environments contain that path too.
+    let program = fs::read_link(layout.agent_program())
+        .context("the move has not kept symbolic links; use `mv` or `cp -a`")?;
+    if let Some(old) = program.ancestors().nth(3).filter(|it| !layout.is_at(it)) {
+        bail!(
+            "nothing was changed; first replace {} with a link to {}",
+            old.display(),
+            layout.root.display()
+        );
+    }
+    let is_worker_moved = Identity::check_home(&layout.worker()).is_err();
+    if is_worker_moved {
+        note("checking that the original does not run");
+        ensure!(
+            !agent::has_twin(layout.clone()).await?,
+            "nothing was changed, because the original still runs. Stop DRIGS before you move its data; to make this copy a machine of its own, run `drigs leave`, and join again"
+        );
+    }
+    // The worker's file goes last, because a waiting agent then starts both daemons.
+    if controller::is_copied(layout) {
+        files::forget_home(&layout.controller().join("node.json"))?;
+    }
+    if is_worker_moved {
+        files::forget_home(&layout.worker().join("worker.json"))?;
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ use super::files;
 use crate::{
     agent::backups,
     cluster::Cluster,
-    layout::{Layout, Readers, create_dir, load, remove, rename, save, write},
+    layout::{Layout, Readers, create_dir, load, remove, rename, write},
     note,
     process::output,
     records::State,
@@ -34,6 +34,15 @@ const SECRET_KEYS: &str = "secret-keys";
 
 impl Source {
     pub fn at(layout: &Layout, path: &Path) -> anyhow::Result<Source> {
+        let holds_it = |dir: &PathBuf| {
+            dir.canonicalize()
+                .is_ok_and(|dir| path.canonicalize().is_ok_and(|it| it.starts_with(dir)))
+        };
+        ensure!(
+            ![layout.restoring(), layout.restore_source()].iter().any(holds_it),
+            "a restore overwrites {}; move it elsewhere first",
+            path.display()
+        );
         let found = [path.join("controller"), path.to_owned()]
             .into_iter()
             .find(|it| it.join(NODE).exists());
@@ -125,9 +134,7 @@ async fn back_up(cluster: &Cluster, data: &Path, target: &Path) -> anyhow::Resul
     let copy = target.join("controller");
     output(Command::new("cp").args(["-a", "--reflink=auto"]).arg(data).arg(&copy)).await?;
     // A copy refuses to open, so that it cannot vote twice. No controller runs on this one.
-    let mut node: serde_json::Map<String, Value> = load(&data.join(NODE))?;
-    node.insert(String::from("home"), Value::Null);
-    save(&copy.join(NODE), &node, Readers::Owner)?;
+    files::forget_home(&copy.join(NODE))?;
     let program = std::env::current_exe()?;
     let log =
         run_on(&copy, &mut cluster.run_program(&program, ["cluster", "recover", "--dry-run"]))

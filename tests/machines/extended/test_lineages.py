@@ -148,6 +148,9 @@ class Lineages(MachinesTest):
         b.power_on()
         a.wait_for_roles(a="voter", b="voter", c="voter")
         self.assertEqual(len(list(c.dir.glob("set-aside/*/controller/log.db"))), 1)
+        problem = a.wait_for_problem("lineage", "c")
+        self.assertIn("damaged controller", problem["cause"])
+        a.drigs(*problem["remedy"].split("`")[1].split()[1:], "--yes")
         wait_for(
             "no problems", lambda: a.query("status").get("problems") == [], interval=1
         )

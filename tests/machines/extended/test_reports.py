@@ -144,6 +144,7 @@ class Identities(MachinesTest):
         job = self.start_job(a)
         clone.power_on()
         wait_for("the clone to be noticed", lambda: "was copied" in clone.log.read_text())
+        self.assertIn("the original still runs", clone.error("join", "--moved-data", root=True))
         clone.drigs("leave", "--force", root=True)
         self.assertIn("b", [it["name"] for it in a.json("workers")])
         clone.start("join", self.line, "--worker-only")

@@ -15,7 +15,7 @@ use drigs_client::rpc::{
     pinned_ca::fingerprint,
 };
 use drigs_client::spec;
-use drigs_core::model::{Grant, Millis, TokenChange, TokenHash, TokenName};
+use drigs_core::model::{Bytes, Grant, Millis, TokenChange, TokenHash, TokenName};
 
 #[derive(Args, Clone, Debug)]
 pub struct InviteArgs {
@@ -133,6 +133,14 @@ fn table(machines: &[MachineView], screen: &Screen<'_>) -> String {
         })
         .draw(screen);
     for report in machines.iter().map(|it| &it.report) {
+        if let Some(health) = report.health.as_ref().filter(|it| !it.set_aside.is_empty()) {
+            let size =
+                Bytes(health.set_aside.iter().map(|it| it.size.0).fold(0, u64::saturating_add));
+            text += &format!(
+                "{}: keeps {size} of old data; see `drigs cluster set-aside list`\n",
+                report.name
+            );
+        }
         for problem in &report.problems {
             text += &format!("{}: {}\n", report.name, problem.replace(char::is_control, " "));
         }

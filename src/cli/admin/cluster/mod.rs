@@ -5,6 +5,7 @@ mod certificates;
 mod machines;
 mod members;
 mod recover;
+mod set_aside;
 mod upgrade;
 
 use std::path::PathBuf;
@@ -116,6 +117,9 @@ pub enum Action {
     Recover(RecoverArgs),
     /// Choose which of a lab's two clusters goes on after a rebuild; the other's data is set aside
     Choose(machines::ChooseArgs),
+    /// List or delete the data that machines keep from earlier controllers and clusters
+    #[command(subcommand)]
+    SetAside(set_aside::Action),
     /// Set the cluster's time back to the controllers' clocks
     ResetTime {
         /// Do not ask for confirmation
@@ -135,6 +139,7 @@ pub async fn run(action: Action, session: &mut Session<'_>) -> Result<(), Failur
         Action::Machines(watch) => return machines::list(watch, session).await,
         Action::Invite(args) => return machines::invite(args, session).await,
         Action::Choose(args) => return machines::choose(args, session).await,
+        Action::SetAside(action) => return set_aside::run(action, session).await,
         Action::Upgrade(args) => return upgrade::run(args, session).await,
         Action::Init(args) => return certificates::init(&args, session),
         Action::Status(watch) => return status(watch, session).await,

@@ -6,8 +6,8 @@ use super::checks::{Checked, valid_name};
 use super::wire::{Malformed, Wire, invalid};
 use crate::api::machines::{
     ChoiceEffects, ClusterChoice, FreshIds, KeyFiles, MachineHealth, MachineJoin, MachineJoined,
-    MachineOrders, MachineReport, MachineRole, MachineView, MachineWorker, ProgramChunk,
-    UpgradeOrder, UpgradeResult,
+    MachineOrders, MachineReport, MachineRole, MachineView, MachineWorker, ProgramChunk, SetAside,
+    SetAsideId, UpgradeOrder, UpgradeResult,
 };
 use crate::rpc::proto;
 use drigs_core::model::{
@@ -30,10 +30,15 @@ message!(MachineReport <=> MachineReport {
 message!(MachineHealth <=> MachineHealth {
     feature_level, controller_program where is_hash, on_probation, room: room_bytes, unreachable, problems where short_problems,
     now: now_ms, is_damaged, contenders, revocations_digest, revocations,
+    set_aside where short_list::<SetAside>, former_clusters where cluster_ids,
 });
+message!(SetAside <=> SetAside {
+    name where short_text, size: size_bytes, note where short_text, error where short_texts::<Option<String>>,
+});
+message!(SetAsideId <=> SetAsideId { machine, name where short_text });
 message!(MachineOrders <=> MachineOrders {
     cluster_id, is_leader, members, candidates, start_controller, retire_controller, take_backups, upgrade, view,
-    contender, names, feature_level, fresh_ids, revocations,
+    contender, names, feature_level, fresh_ids, revocations, misses_candidates, delete_set_aside,
 });
 message!((String, String) <=> MachineAddress { address, name });
 message!(FreshIds <=> FreshIds { job, attempt });
@@ -52,7 +57,7 @@ message!(MachineRecord <=> MachineRecord {
 message!(Lineage <=> Lineage { cluster_id, rebuilt_at: rebuilt_at_ms, rebuilds, is_unconfirmed });
 message!(Contender <=> Contender { lineage, is_working, has_leader, is_lone_copy, work, now: now_ms, replaces, yields_to });
 message!((u64, String) <=> WriteCount { count, cluster_id });
-message!(Work <=> LineageWork { writes, earlier, written_at: written_at_ms, is_dated, rebuilt_at: rebuilt_at_ms });
+message!(Work <=> LineageWork { writes, automatic, earlier, written_at: written_at_ms, is_dated, rebuilt_at: rebuilt_at_ms });
 message!(Removal <=> revocation::Removal { at: at_ms, last_worker });
 message!(Revocation <=> Revocation { at: at_ms, token, user, removal });
 message!(Revocations <=> Revocations { list });
@@ -67,6 +72,18 @@ oneof!(LabChange <=> lab_change::Kind {
 /// A program's hash becomes a file name.
 fn is_hash(text: String, field: &'static str) -> Checked<String> {
     blake3::Hash::from_hex(&text).map(|_| text).or(invalid(field, "not a BLAKE3 hash"))
+}
+
+fn short_list<T>(list: Vec<T>, field: &'static str) -> Checked<Vec<T>> {
+    if list.len() <= MachineReport::MAX_LISTED { Ok(list) } else { invalid(field, "too long") }
+}
+
+fn cluster_ids(ids: Vec<String>, field: &'static str) -> Checked<Vec<String>> {
+    short_list(ids, field)?.into_iter().map(|id| valid_name(id, field)).collect()
+}
+
+fn short_text(text: String, field: &'static str) -> Checked<String> {
+    short_texts::<[String; 1]>([text], field).map(|[text]| text)
 }
 
 fn short_problems(problems: Vec<Problem>, field: &'static str) -> Checked<Vec<Problem>> {

@@ -24,6 +24,9 @@ pub struct Lab {
     /// The number of users' writes since the last rebuild. `work` has those of the ancestors.
     #[serde(default, skip_serializing_if = "is_default")]
     pub writes: u64,
+    /// See [`Work::automatic`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub automatic: u64,
     #[serde(default, skip_serializing_if = "is_default")]
     pub work: Work,
     /// See [`Contender::replaces`](contest::Contender::replaces).
@@ -97,12 +100,25 @@ pub enum LabChange {
 }
 
 impl Lab {
+    /// Counts a write, with its time if a person requested it.
+    pub fn count_write(&mut self, requested_at: Option<Timestamp>) {
+        self.writes += 1;
+        self.automatic += 1;
+        if let Some(at) = requested_at {
+            self.automatic = 0;
+            self.work.date(at);
+        }
+    }
+
     /// Returns the work of this cluster and its ancestors.
     pub fn work(&self, cluster_id: &str) -> Work {
         let mut work = self.work.clone();
         // The first counted lineage may have writes from before the counting began.
         let uncounted = u64::from(work.writes.is_empty());
         work.writes.insert(cluster_id.to_owned(), self.writes + uncounted);
+        if self.automatic > 0 {
+            work.automatic.insert(cluster_id.to_owned(), self.automatic);
+        }
         work
     }
 }

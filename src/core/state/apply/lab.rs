@@ -1,14 +1,26 @@
 //! Records a lab's machines, program, lineage and problems, and what a rebuild must not undo.
 
-use crate::level::REBUILDS_LEVEL;
+use crate::level::{REBUILDS_LEVEL, REQUESTS_LEVEL};
 use crate::model::revocations::{Revocation, Revocations, fingerprint, holder};
 use crate::model::{
     BlobChange, BlobKind, Collect as _, Hold, LabChange, NotificationEvent, NotifyChange, Problem,
-    SecretChange, Timestamp, TokenChange, TokenName, UserName, contest,
+    SecretChange, StateSet, TaskState, Timestamp, TokenChange, TokenName, UserName, contest,
 };
-use crate::state::{Command, Event, Outcome, State};
+use crate::state::{Command, Event, Outcome, State, Target};
 
 impl Command {
+    /// Returns the [users' writes](Self::is_user_write) that this command is or wraps.
+    #[doc(hidden)]
+    pub fn user_writes(&self) -> Vec<&Command> {
+        match self {
+            Command::Once { command, .. } => command.user_writes(),
+            Command::Keyed { commands, .. } => {
+                commands.iter().flat_map(Command::user_writes).collect()
+            }
+            _ => Vec::from_iter(self.is_user_write().then_some(self)),
+        }
+    }
+
     /// Whether a user would miss the command's effect: a request, or a job's stored result. What a cluster does by itself does not
     /// count, and neither does adding or forgetting machines, which is a part of any rebuild.
     #[doc(hidden)]
@@ -60,10 +72,27 @@ impl State {
         })
     }
 
-    pub(in crate::state) fn record_user_write(&mut self) {
+    /// Whether a [user's write](Command::is_user_write) is one that running jobs cause without a person.
+    #[doc(hidden)]
+    pub fn is_automatic(&self, write: &Command) -> bool {
+        match write {
+            _ if self.counters.feature_level < REQUESTS_LEVEL => false,
+            Command::ChangeBlobs(BlobChange::Commit(_)) => true,
+            Command::ReleaseJob { job } => {
+                let hold = self.jobs.get(job).and_then(|it| it.hold.as_ref());
+                hold.is_some_and(|it| it.by.as_str() == Hold::FOR_ROOM)
+            }
+            // A task that has not started hands its GPUs over.
+            Command::RequeueInStates { target: Target::Task(_), states } => {
+                *states == StateSet::from(vec![TaskState::Scheduled])
+            }
+            _ => false,
+        }
+    }
+
+    pub(in crate::state) fn record_user_write(&mut self, is_automatic: bool) {
         if self.keeps_lab_records() {
-            self.counters.lab.writes += 1;
-            self.counters.lab.work.date(self.counters.now);
+            self.counters.lab.count_write((!is_automatic).then_some(self.counters.now));
         }
     }
 
@@ -86,7 +115,7 @@ impl State {
             true => lab.work(&format!("{}+{}", parent.cluster_id, now.0)),
             false => lab.work(&parent.cluster_id),
         };
-        (lab.writes, lab.work.rebuilt_at) = (0, Some(now));
+        (lab.writes, lab.automatic, lab.work.rebuilt_at) = (0, 0, Some(now));
         // The inherited writes were dated by another clock. On this one, they are only known to precede the rebuild.
         lab.work.date(now);
     }

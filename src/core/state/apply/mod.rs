@@ -59,11 +59,11 @@ impl State {
     /// # Errors
     /// The command is invalid in the current state. It changes nothing, and every replica rejects it in the same way.
     pub fn apply(&mut self, command: Command) -> Outcome {
-        let is_write = command.is_user_write();
+        let (is_write, is_automatic) = (command.is_user_write(), self.is_automatic(&command));
         let jobs_before = command.is_submission().then_some(self.counters.jobs_submitted);
         let mut events = self.dispatch(command)?;
         if is_write && jobs_before != Some(self.counters.jobs_submitted) {
-            self.record_user_write();
+            self.record_user_write(is_automatic);
         }
         self.resolve_conditions(&mut events);
         Ok(events)

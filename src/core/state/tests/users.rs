@@ -1,7 +1,8 @@
 //! Tests of what belongs to a user: names, limits and removal.
 
 use super::remote::{accept, reject};
-use crate::model::{Hold, JobId};
+use crate::level::REQUESTS_LEVEL;
+use crate::model::{Hold, JobId, Lineage};
 use crate::state::{
     Command, MAX_UNFINISHED_JOBS, State,
     testing::{World, parse_command},
@@ -111,6 +112,27 @@ fn stored_artifacts_end_only_the_hold_for_room() {
         assert!(is_held(&world));
         accept(&mut world, "blob artifacts 1.0.1 y 1M");
         assert_eq!(is_held(&world), stays);
+    }
+}
+
+#[test]
+fn what_jobs_cause_is_no_request_of_a_user() {
+    let now = REQUESTS_LEVEL;
+    for (level, by, automatic) in
+        [(now, Hold::FOR_ROOM, 2), (now, "ann", 0), (now - 1, Hold::FOR_ROOM, 0)]
+    {
+        let mut world = cluster();
+        accept(&mut world, "job j artifacts array 0-9; place 1.0 on a");
+        let (mut state, job) = (world.state.clone(), JobId(1));
+        state.counters.feature_level = level;
+        state.counters.lab.lineage = Some(Lineage::default());
+        let upload = parse_command("blob artifacts 1.0.1 y 1M", &state);
+        for command in
+            [upload, Command::HoldJob { job, by: by.into() }, Command::ReleaseJob { job }]
+        {
+            state.apply(command).unwrap();
+        }
+        assert_eq!(state.counters.lab.automatic, automatic, "{level}, {by}");
     }
 }
 

@@ -1,5 +1,5 @@
-//! Decides which of two [lineages](Lineage) goes on. None gives way by itself with writes that the other lacks, unless they precede the
-//! other's confirmed rebuild.
+//! Decides which of two [lineages](Lineage) goes on. None gives way by itself with writes that the other lacks, unless the other's
+//! rebuild was confirmed, and no person has requested any of them since.
 
 use std::cmp::Ordering;
 
@@ -99,6 +99,9 @@ impl Contender {
         let is_later = own.writes.contains_key(id) || own.earlier.contains_key(id);
         if !is_confirmed || is_later || other.lineage.rebuilds == 0 {
             return Loss::Certain;
+        }
+        if excess(&own.requested(), &covered) == 0 {
+            return Loss::None;
         }
         let skew = self.now.0.abs_diff(other.now.0);
         match theirs.rebuilt_at.filter(|_| own.is_dated) {

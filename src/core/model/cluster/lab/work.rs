@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::Timestamp;
+use crate::model::{Timestamp, is_default};
 
 /// Numbers of users' writes, by the id of the cluster that accepted them: a version vector.
 pub type Counts = BTreeMap<String, u64>;
@@ -13,9 +13,12 @@ pub type Counts = BTreeMap<String, u64>;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Work {
     pub writes: Counts,
+    /// How many of each cluster's last writes no person requested, such as a job's uploads. Those are not dated.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub automatic: Counts,
     /// The writes that the rebuilding machine knew of. They precede the rebuild, whatever the clocks say.
     pub earlier: Counts,
-    /// The highest time of any write or rebuild.
+    /// The highest time of any request or rebuild.
     pub written_at: Timestamp,
     /// Whether `written_at` is the time of the last of those, and no clock has proved wrong since.
     pub is_dated: bool,
@@ -38,7 +41,16 @@ pub fn excess(counts: &Counts, other: &Counts) -> u64 {
 }
 
 impl Work {
-    /// Records the time of a write.
+    /// Returns each cluster's writes up to its last request.
+    pub fn requested(&self) -> Counts {
+        let mut counts = self.writes.clone();
+        for (id, count) in &mut counts {
+            *count = count.saturating_sub(*self.automatic.get(id).unwrap_or(&0));
+        }
+        counts
+    }
+
+    /// Records the time of a request.
     pub fn date(&mut self, now: Timestamp) {
         (self.is_dated, self.written_at) = (now >= self.written_at, now.max(self.written_at));
     }

@@ -11,6 +11,8 @@ struct Cluster {
     /// The true times of its writes, and of its rebuild.
     writes: Vec<u64>,
     rebuilt_at: u64,
+    /// The true times of the writes that no person requested.
+    automatic: Vec<u64>,
     /// How far its clock is ahead.
     offset: u64,
 }
@@ -18,9 +20,9 @@ struct Cluster {
 impl Cluster {
     fn new(offset: u64) -> Cluster {
         let mut state = State::default();
-        state.counters.feature_level = crate::level::REBUILDS_LEVEL;
+        state.counters.feature_level = crate::level::REQUESTS_LEVEL;
         state.counters.lab.lineage = Some(Lineage { cluster_id: "0".into(), ..Lineage::default() });
-        Cluster { state, writes: Vec::new(), rebuilt_at: 0, offset }
+        Cluster { state, writes: Vec::new(), rebuilt_at: 0, automatic: Vec::new(), offset }
     }
 
     fn apply(&mut self, command: Command) {
@@ -42,6 +44,11 @@ impl Cluster {
         self.state.advance(Timestamp(time + self.offset));
         self.log_in(&format!("user{time}"), "secret");
         self.writes.push(time);
+    }
+
+    fn upload(&mut self, time: u64) {
+        self.state.counters.lab.count_write(None);
+        self.automatic.push(time);
     }
 
     fn rebuild(&self, time: u64, offset: u64, is_unconfirmed: bool) -> Cluster {
@@ -77,7 +84,7 @@ proptest! {
     #[test]
     fn only_a_later_confirmation_loses_a_write(
         first in 0..20_u64,
-        steps in prop::collection::vec((0..4_usize, 0..5_u8, 0..20_u64), 1..16),
+        steps in prop::collection::vec((0..4_usize, 0..7_u8, 0..20_u64), 1..16),
         working: [bool; 2],
     ) {
         let mut all = vec![Cluster::new(first)];
@@ -85,6 +92,7 @@ proptest! {
             let index = index % all.len();
             match kind {
                 0 | 1 => all.push(all[index].rebuild(time, offset, kind == 0)),
+                2 | 3 => all[index].upload(time),
                 _ => all[index].write(time),
             }
         }
@@ -92,7 +100,10 @@ proptest! {
             let [one, other] = [(a, 0), (b, 1)].map(|(it, at)| Contender { is_working: working[at], ..it.contender() });
             let (wins, loses) = (one.wins_over(&other).is_some(), other.wins_over(&one).is_some());
             prop_assert!(!(wins && loses));
-            prop_assert!(wins || loses || a.writes != b.writes);
+            prop_assert!(wins || loses || a.writes != b.writes || a.automatic != b.automatic);
+            if wins && b.automatic.iter().any(|it| !a.automatic.contains(it)) {
+                prop_assert!(!one.lineage.is_unconfirmed && a.rebuilt_at > 0);
+            }
             for lost in b.writes.iter().filter(|it| wins && !a.writes.contains(it)) {
                 prop_assert!(!one.lineage.is_unconfirmed && *lost < a.rebuilt_at);
             }
@@ -132,6 +143,27 @@ fn clear_cases_need_no_admin_and_doubtful_ones_wait() {
     check(50, |old, _| old.work = None, "");
     check(50, |_, new| new.work = None, "");
     check(150, |old, new| work(new).earlier = work(old).writes.clone(), "new");
+}
+
+#[test]
+fn uploads_count_only_against_an_unconfirmed_rebuild() {
+    // The clocks matter only if the rebuild lacks a request.
+    for (request, offset, is_unconfirmed, wins) in [
+        (None, 0, false, true),
+        (None, 5000, false, true),
+        (Some(50), 0, false, true),
+        (Some(150), 0, false, false),
+        (None, 0, true, false),
+    ] {
+        let mut old = Cluster::new(0);
+        let mut new = old.rebuild(100, offset, is_unconfirmed);
+        new.write(120);
+        old.upload(40);
+        request.into_iter().for_each(|at| old.write(at));
+        old.upload(200);
+        assert_eq!(new.contender().wins_over(&old.contender()).is_some(), wins, "{request:?}");
+        assert_eq!(old.contender().wins_over(&new.contender()), None);
+    }
 }
 
 #[test]
