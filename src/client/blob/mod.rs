@@ -42,10 +42,15 @@ pub use self::live::serve_files;
 pub use self::stat_cache::{Stamp, Stamped, StatCache};
 pub use self::stored::{Artifact, StoredFiles, StoredFilter};
 pub use self::thread::{blocking_reader, on_thread, run_with, written_stream};
-pub use self::tree::{StoredFile, Tree};
+pub use self::tree::{StoredFile, Subset, Tree};
 pub use self::upload::{Progress, append, upload};
 pub use self::walk::{WalkOptions, Walked, Walker, open_dir, walk};
 pub use self::{chunk_ref::ChunkRef, format::Summary};
+
+/// The directory of a checkpoint's tree that has the job's artifacts.
+pub const SNAPSHOT_ARTIFACTS: &str = ".drigs-artifacts";
+/// The directory of a checkpoint's tree that has the job's results file, in which secrets are not masked.
+pub const SNAPSHOT_RESULTS: &str = ".drigs-results";
 
 #[cfg(test)]
 mod tests;

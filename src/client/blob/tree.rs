@@ -1,7 +1,7 @@
 //! Reads a [tree](drigs_core::model::TreeRef), and verifies every chunk against its hash.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
@@ -12,10 +12,10 @@ use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream, stre
 use tokio_util::task::AbortOnDropHandle;
 
 use super::download::Download;
-use super::entry::{Kind, Validator, relative_path};
+use super::entry::{Kind, Sink as _, Validator, relative_path};
 use super::error::{Error, Result};
 use super::format::{self, ChunkRef, Listed, Root, Summary, ensure};
-use super::pack::Sequence;
+use super::pack::{Chunk, Packer, Sequence};
 use super::thread::{on_thread, run_with};
 use crate::api::blob::ChunkStore;
 use drigs_core::model::BlobHash;
@@ -55,6 +55,16 @@ pub struct StoredFile {
     pub range: Range<u64>,
     /// A hash of its chunks' hashes. Files with the same ID have the same contents, in any tree.
     pub id: BlobHash,
+}
+
+/// A tree that is derived from a stored one, and is not stored itself.
+#[derive(Debug)]
+pub struct Subset {
+    pub summary: Summary,
+    /// The chunks with the contents of its files.
+    pub contents: Vec<ChunkRef>,
+    /// All its other chunks, and those of `contents` that the stored tree lacks.
+    pub made: BTreeMap<BlobHash, Bytes>,
 }
 
 impl Tree {
@@ -187,6 +197,57 @@ impl Tree {
     /// # Errors
     /// A chunk cannot be read or stored.
     pub async fn reuse(&self, range: Range<u64>) -> Result<Vec<ChunkRef>> {
+        let mut made = BTreeMap::new();
+        let chunks = self.cut(range, &mut made).await?;
+        for chunk in made.into_values() {
+            self.store.put(vec![chunk]).await?;
+        }
+        Ok(chunks)
+    }
+
+    /// Derives the tree without the entries that `is_left_out` selects, or returns `None` if there are none. No chunk of the result
+    /// has any of their bytes. Of the contents, only the chunks that they share with other files are read.
+    ///
+    /// # Errors
+    /// A chunk cannot be read.
+    pub async fn without(
+        &self,
+        is_left_out: &(dyn Fn(&Path) -> bool + Sync),
+    ) -> Result<Option<Subset>> {
+        let (mut entries, mut kept, mut ranges) =
+            (self.entries(), Vec::new(), Vec::<Range<u64>>::new());
+        while let Some(Listed { entry, offset }) = entries.try_next().await? {
+            if !is_left_out(&entry.path) {
+                let start = ranges.pop_if(|last| last.end == offset).map_or(offset, |it| it.start);
+                ranges.push(start..offset + entry.size());
+                kept.push(entry);
+            }
+        }
+        if kept.len() as u64 == self.summary.entries {
+            return Ok(None);
+        }
+        let (mut contents, mut made) = (Vec::new(), BTreeMap::new());
+        for range in ranges {
+            contents.extend(self.cut(range, &mut made).await?);
+        }
+        on_thread(move || {
+            let mut output = |chunk: Chunk| {
+                made.insert(chunk.hash, chunk.bytes);
+                Ok(())
+            };
+            let mut packer = Packer::new(Sequence::default(), &mut output)?;
+            packer.add_stored(&Vec::from_iter(&kept), &contents)?;
+            Ok(Some(Subset { summary: packer.finish()?, contents, made }))
+        })
+        .await
+    }
+
+    /// Returns chunks that hold exactly `range` of the contents, and adds the new ones for its ends to `made`.
+    async fn cut(
+        &self,
+        range: Range<u64>,
+        made: &mut BTreeMap<BlobHash, Bytes>,
+    ) -> Result<Vec<ChunkRef>> {
         let (mut parts, mut chunks) = (self.chunks_in(&self.root.contents, &range), Vec::new());
         while let Some((mut chunk, part)) = parts.try_next().await?.filter(|_| !range.is_empty()) {
             if part != (0..chunk.size) {
@@ -201,7 +262,7 @@ impl Tree {
                     size: part.end - part.start,
                     stored: bytes.len() as u32,
                 };
-                self.store.put(vec![bytes.into()]).await?;
+                made.insert(chunk.hash, bytes.into());
             }
             chunks.push(chunk);
         }

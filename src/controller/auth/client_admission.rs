@@ -84,7 +84,17 @@ impl Identify for ClientAdmission {
 
 impl Handler for ClientApi {
     fn handle(&self, call: Call) -> Answer<Reply> {
-        self.access.handle(call)
+        let user = matches!(call, Call::ListBlobs { .. }).then(|| self.caller_user()).flatten();
+        let reply = self.access.handle(call);
+        let Some(user) = user else { return reply };
+        let storage = self.backends.storage.clone();
+        Box::pin(async move {
+            let mut reply = reply.await?;
+            if let Reply::ListBlobs(page) = &mut reply {
+                storage.restrict(page, &user).await?;
+            }
+            Ok(reply)
+        })
     }
 
     fn member_addresses(&self) -> Vec<String> {

@@ -1,5 +1,5 @@
 //! Enforces the `private_jobs` setting, under which only a job's owner and admins see its environment, command and output. The
-//! job's [`Readers`](drigs_core::model::Readers) see all of that but the environment.
+//! job's [`Readers`](drigs_core::model::Readers) see all of that but the environment and a script's text.
 //!
 //! Failure messages and warnings are hidden too, because they can quote the output or the environment.
 
@@ -123,6 +123,12 @@ fn redact_outcome(outcome: &mut Option<EndingView>) {
 
 fn redact_explanation(explanation: &mut Explanation) {
     explanation.lines.retain(|line| !line.starts_with(WARNING_PREFIX));
+    for line in
+        explanation.lines.iter_mut().filter(|it| it.starts_with(Explanation::REFUSALS_PREFIX))
+    {
+        *line =
+            format!("{}some workers, for reasons that are private", Explanation::REFUSALS_PREFIX);
+    }
     let may_describe_failure = explanation.ended.is_some()
         || explanation.state == TaskState::Failed
         || explanation.reason == Some(WaitReason::Backoff);

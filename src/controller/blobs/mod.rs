@@ -24,6 +24,7 @@ mod metrics;
 mod node;
 mod pack;
 mod peers;
+mod private_files;
 mod quorum;
 mod refusals;
 mod repository;

@@ -1,6 +1,6 @@
 //! Authorizes and dispatches blob requests from users, workers and other controllers.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::{FutureExt as _, future::join_all};
 use tokio::{sync::OwnedRwLockWriteGuard, time::timeout};
@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::{
     config::StorageConfig,
-    grants::TreeChunks,
+    grants::{self, GrantedTrees},
     maintenance::Maintenance,
     membership::{Handover, voters_after},
     metrics::StorageMetrics,
@@ -26,7 +26,7 @@ use crate::{
     calls::replica::{Replica, invalid, unavailable},
 };
 use drigs_client::api::{
-    Answer, ApiError, ErrorKind, MemberAction,
+    Answer, ApiError, BlobPage, ErrorKind, MemberAction,
     blob::{
         Blobs, ChunkHold, ChunkStore, Commit, MAX_BATCH_CHUNKS, MAX_CHUNK_SIZE, MAX_PUT_BYTES,
         Operation, PeerRequest, Request, Response, Scope, StorageStatus, unsupported,
@@ -36,8 +36,8 @@ use drigs_client::rpc::{
     account::current_user, blob::PeerClient, connector::Connector, dialer::Dialer,
 };
 use drigs_core::model::{
-    AttemptId, BlobChange, BlobCommit, BlobHash, BlobRef, Epoch, Problem, Role, Sort as _, TreeRef,
-    UserName, WorkerId,
+    AttemptId, BlobChange, BlobCommit, BlobHash, BlobKey, BlobRef, Downloads, Epoch, Problem, Role,
+    Sort as _, TreeRef, UserName, WorkerId,
 };
 use drigs_core::scheduler::preparation;
 use drigs_core::state::{Command, State};
@@ -52,12 +52,14 @@ struct Service {
     maintenance: Arc<Maintenance>,
     handover: Handover,
     submissions: SubmissionVerifier,
-    granted: TreeChunks,
+    granted: GrantedTrees,
     shared: SharedDatasets,
     /// The user who owns an upload if the caller authenticated with the cluster secret and named no user.
     default_user: UserName,
 }
 
+/// Maximum number of uploads in a page for a reader. The controller may have to read the listing of each.
+const READER_PAGE_SIZE: usize = 128;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 const COLLECT_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -89,7 +91,7 @@ impl Storage {
             maintenance,
             handover: Handover::default(),
             submissions: SubmissionVerifier::default(),
-            granted: TreeChunks::default(),
+            granted: GrantedTrees::default(),
             shared: SharedDatasets::default(),
             default_user: current_user(),
         };
@@ -103,6 +105,27 @@ impl Storage {
             let (this, principal) = (this.clone(), principal.clone());
             Box::pin(async move { this.service()?.serve(&principal, request).await })
         })
+    }
+
+    /// If `page` lists the uploads of another user than `caller`, makes it refer to the trees that a reader gets.
+    pub(crate) async fn restrict(
+        &self,
+        page: &mut BlobPage,
+        caller: &UserName,
+    ) -> Result<(), ApiError> {
+        if page.blobs.iter().all(|it| it.blob.owner == *caller) {
+            return Ok(());
+        }
+        if page.blobs.len() > READER_PAGE_SIZE {
+            page.blobs.truncate(READER_PAGE_SIZE);
+            page.next = page.blobs.last().map(|it| it.key);
+        }
+        let Service { node, granted, .. } = self.service()?;
+        let uploads = Vec::from_iter(page.blobs.iter().map(|it| (it.key, it.blob.clone())));
+        for (view, tree) in page.blobs.iter_mut().zip(grants::of_uploads(node, &uploads).await?) {
+            granted.restrict(node, tree, &mut view.blob.tree).await?;
+        }
+        Ok(())
     }
 
     /// Returns a read-only store of the chunks of `owner`. It performs no permission checks.
@@ -212,11 +235,7 @@ impl Service {
                 .await
                 .map(|()| Response::Done),
             Request::Get { scope, hash } => {
-                let owner = self.owner_of_chunk(principal, scope, hash).boxed().await?;
-                quorum::read(self.node.clone(), owner, hash)
-                    .await
-                    .map(Response::Chunk)
-                    .map_err(|it| it.error)
+                self.read_chunk(principal, scope, hash).boxed().await.map(Response::Chunk)
             }
             Request::Commit(commit) => {
                 principal.require_acts_for(commit.worker)?;
@@ -225,9 +244,7 @@ impl Service {
             Request::Downloads { worker, attempt } => {
                 principal.require_acts_for(worker)?;
                 let (worker, ..) = self.assignment(worker, attempt).await?;
-                Ok(Response::Downloads(
-                    peers.replica.raft.read(|state| state.downloads(attempt, worker))?,
-                ))
+                self.downloads(attempt, worker).boxed().await.map(Response::Downloads)
             }
             Request::Status => {
                 principal.require(Role::Viewer, "see the storage status")?;
@@ -339,36 +356,56 @@ impl Service {
         Quorum::new(&self.node, owner, self.node.peers.voters())
     }
 
-    /// Like [`Self::owner`], and also finds a chunk of a job or dataset that another user has let the caller, or the caller's job,
-    /// read.
-    async fn owner_of_chunk(
+    async fn downloads(&self, attempt: AttemptId, worker: WorkerId) -> Result<Downloads, ApiError> {
+        let (downloads, foreign) = self.node.peers.replica.raft.read(|state| {
+            (state.downloads(attempt, worker), copied(state.granted_inputs(attempt.task.job)))
+        });
+        let keys = Vec::from_iter(foreign.iter().map(|(key, blob)| (key.job, blob.tree)));
+        let trees = BTreeMap::from_iter(
+            keys.into_iter().zip(grants::of_uploads(&self.node, &foreign).await?),
+        );
+        let mut downloads = downloads?;
+        for input in &mut downloads.inputs {
+            if let Some(granted) = trees.get(&(input.job, input.tree)) {
+                self.granted.restrict(&self.node, granted.clone(), &mut input.tree).await?;
+            }
+        }
+        Ok(downloads)
+    }
+
+    /// Reads a chunk of the scope's [owner](Self::owner), or of a job or dataset that another user has let the caller, or the caller's
+    /// job, read.
+    async fn read_chunk(
         &self,
         principal: &Principal,
         scope: Scope,
         hash: BlobHash,
-    ) -> Result<UserName, ApiError> {
-        let roots = |blobs: Vec<&BlobRef>| {
-            Vec::from_iter(blobs.iter().map(|it| (it.owner.clone(), it.tree.root)))
-        };
+    ) -> Result<bytes::Bytes, ApiError> {
+        let (node, raft) = (&self.node, &self.node.peers.replica.raft);
         let owner = self.owner(principal, scope.clone()).await;
         let trees = match (scope, &owner) {
             (Scope::Attempt { attempt, .. }, Ok(_)) => {
-                let raft = &self.node.peers.replica.raft;
-                raft.read(|state| roots(state.granted_inputs(attempt.task.job)))
+                let uploads = raft.read(|state| copied(state.granted_inputs(attempt.task.job)));
+                grants::of_uploads(node, &uploads).await?
             }
             (Scope::Job(job), Err(error)) if error.kind == ErrorKind::Denied => {
-                let Some(user) = principal.caller()?.user() else { return owner };
+                let user = principal.caller()?.user().ok_or_else(|| error.clone())?;
                 // A stale copy could lack a grant, a revocation or the latest upload.
-                self.node.peers.catch_up().boxed().await?;
-                self.node.peers.replica.raft.read(|state| roots(state.granted_trees(job, user)))
+                node.peers.catch_up().boxed().await?;
+                let uploads = raft.read(|state| copied(state.granted_trees(job, user)));
+                grants::of_uploads(node, &uploads).await?
             }
             (Scope::User(Some(named)), Ok(caller)) if named != *caller => {
-                self.node.peers.catch_up().boxed().await?;
-                self.shared.trees(&self.node, &named, hash).await?
+                node.peers.catch_up().boxed().await?;
+                let shared = self.shared.trees(node, &named, hash).await?;
+                shared.into_iter().map(|it| (it, Default::default())).collect()
             }
-            _ => return owner,
+            _ => Vec::new(),
         };
-        self.granted.owner(&self.node, trees, hash).await?.map_or(owner, Ok)
+        match self.granted.read(node, trees, hash).await? {
+            Some(chunk) => Ok(chunk),
+            None => quorum::read(node.clone(), owner?, hash).await.map_err(|it| it.error),
+        }
     }
 
     /// Returns the user whose stored data a request addresses, directly or through a job. Fails if the caller may not access that
@@ -463,6 +500,10 @@ impl Service {
         peers.catch_up().boxed().await?;
         Ok(peers.replica.raft.read(find))
     }
+}
+
+fn copied(uploads: Vec<(&BlobKey, &BlobRef)>) -> Vec<(BlobKey, BlobRef)> {
+    uploads.into_iter().map(|(key, blob)| (*key, blob.clone())).collect()
 }
 
 fn is_preparation(scope: &Scope) -> bool {

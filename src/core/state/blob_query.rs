@@ -79,19 +79,19 @@ impl State {
 
     /// Returns the trees of another user's job that `user` may read.
     #[doc(hidden)]
-    pub fn granted_trees(&self, job: JobId, user: &UserName) -> Vec<&BlobRef> {
+    pub fn granted_trees(&self, job: JobId, user: &UserName) -> Vec<(&BlobKey, &BlobRef)> {
         let kinds = Readers::KINDS.into_iter().filter(|_| self.is_reader(job, user));
-        kinds.flat_map(|kind| self.blobs_of(job, Some(kind))).map(|(_, blob)| blob).collect()
+        kinds.flat_map(|kind| self.blobs_of(job, Some(kind))).collect()
     }
 
     /// Returns the trees of other users that the unfinished `job` may download as inputs.
     #[doc(hidden)]
-    pub fn granted_inputs(&self, job: JobId) -> Vec<&BlobRef> {
+    pub fn granted_inputs(&self, job: JobId) -> Vec<(&BlobKey, &BlobRef)> {
         let Some(job) = self.jobs.get(&job) else { return Vec::new() };
         let granted =
             job.spec.remote().inputs.iter().filter(|it| self.is_reader(it.job, &job.user));
         let blobs = granted.flat_map(|it| self.latest_blobs(it.job, it.task, BlobKind::Artifacts));
-        blobs.map(|(_, blob)| blob).filter(|it| it.owner != job.user).collect()
+        blobs.filter(|(_, it)| it.owner != job.user).collect()
     }
 
     /// Returns the inputs and the checkpoints that `worker` must download before it starts `attempt`.

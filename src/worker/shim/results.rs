@@ -96,7 +96,7 @@ impl Follower {
         let mask = |text| mask(self.masker.as_ref(), text);
         Some(Results {
             values: values.into_iter().map(|(name, it)| (mask(name), mask(it))).into_map(),
-            error,
+            error: error.map(mask),
         })
     }
 

@@ -298,7 +298,7 @@ impl StartError {
             Step::Script => {
                 format!("cannot write the script to a temporary directory: {cause}; check TMPDIR")
             }
-            Step::Exec => explain_exec(command, error, launch),
+            Step::Exec => explain_exec(command, error),
             Step::Setup => error.to_string(),
             Step::Cgroup => format!("cannot move `{command}` into its cgroup: {cause}"),
             Step::User => {
@@ -348,14 +348,17 @@ fn is_machine_error(errno: i32) -> bool {
     [libc::EIO, libc::EAGAIN, libc::ENOMEM, libc::ENFILE, libc::EMFILE].contains(&errno)
 }
 
-fn explain_exec(command: &str, error: &io::Error, launch: &Launch) -> String {
+fn explain_exec(command: &str, error: &io::Error) -> String {
     match error.kind() {
         ErrorKind::NotFound if command.contains('/') && Path::new(command).exists() => format!(
             "cannot run `{command}`: the interpreter in its first line, or its loader, was not found"
         ),
         ErrorKind::NotFound if command.contains('/') => format!("`{command}` was not found"),
+        // The job's readers see this message, so it quotes no variable.
         ErrorKind::NotFound => {
-            format!("command `{command}` was not found in PATH={}", search_path(launch))
+            format!(
+                "command `{command}` was not found in the job's PATH; install it, or give its full path"
+            )
         }
         ErrorKind::PermissionDenied => {
             format!("cannot run `{command}`: permission denied (is it executable?)")
@@ -698,7 +701,7 @@ mod tests {
         check(
             reported(Step::Exec, libc::ENOENT),
             expect![[
-                r#"StartFailed { message: "command `train` was not found in PATH=/usr/local/bin:/usr/bin:/bin", errno: Some(2), is_final: false, cuda_code: None }"#
+                r#"StartFailed { message: "command `train` was not found in the job's PATH; install it, or give its full path", errno: Some(2), is_final: false, cuda_code: None }"#
             ]],
         );
         check(

@@ -70,7 +70,7 @@ async fn a_job_that_cannot_start_says_why() {
 
     assert_eq!(
         failure(launch(1, &["no-such-command"])).await,
-        "command `no-such-command` was not found in PATH=/usr/bin:/bin"
+        "command `no-such-command` was not found in the job's PATH; install it, or give its full path"
     );
     assert_eq!(failure(launch(2, &["/no/such"])).await, "`/no/such` was not found");
     assert_eq!(

@@ -184,3 +184,37 @@ fn compression_is_skipped_only_where_it_gains_nothing() {
         assert_eq!(format::encode_data(&data, &mut compressor).len() < data.len(), is_compressed);
     }
 }
+
+#[tokio::test]
+async fn a_subset_has_the_other_files_and_no_byte_of_those_left_out() {
+    let marked =
+        |name: &str, len| file(name, [format!("mark of {name}").into_bytes(), noise(len)].concat());
+    let items = vec![
+        marked("a", 0),
+        marked("b", 500_000),
+        file("c", ""),
+        marked("d", 9),
+        marked("e", 70_000),
+    ];
+    let (_, store) = new_store();
+    let (tree, _) = put(&store, items.clone()).await;
+    assert!(tree.without(&|_| false).await.unwrap().is_none());
+    for choice in 1..1 << items.len() {
+        let is_left_out =
+            |path: &Path| choice >> (path.as_os_str().as_encoded_bytes()[0] - b'a') & 1 == 1;
+        let mut subset = tree.without(&is_left_out).await.unwrap().unwrap();
+        let mut readable = Vec::new();
+        for chunk in &subset.contents {
+            if let Ok(stored) = store.get(chunk.hash).await {
+                subset.made.insert(chunk.hash, stored);
+            }
+            readable.extend(format::decode_data(&subset.made[&chunk.hash], chunk.size).unwrap());
+        }
+        let kept = Vec::from_iter(items.iter().filter(|it| !is_left_out(&it.0.path)).cloned());
+        assert!(readable.iter().eq(kept.iter().flat_map(|it| &it.1)), "{choice:b}");
+        let (_, own) = new_store();
+        own.put(subset.made.into_values().collect()).await.unwrap();
+        let copy = Tree::open(&own, subset.summary.root).await.unwrap();
+        assert!(get(&copy, "").await.unwrap() == kept, "{choice:b}");
+    }
+}

@@ -26,6 +26,12 @@ pub struct Explanation {
     pub start_basis: Option<StartBasis>,
 }
 
+impl Explanation {
+    /// The start of the line that quotes why workers could not start the job.
+    #[doc(hidden)]
+    pub const REFUSALS_PREFIX: &str = "the job could not start on ";
+}
+
 named_enum! {
     /// The run times that a start estimate assumes.
     pub enum StartBasis {

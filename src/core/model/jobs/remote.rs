@@ -167,12 +167,18 @@ impl Input {
     /// Returns the directory into which one of the source job's artifact uploads is downloaded, relative to the working directory.
     /// When the source is a whole job array, each task gets a subdirectory.
     pub fn directory(&self, key: &BlobKey, blob: &BlobRef) -> String {
-        let base = self.dest.clone().unwrap_or_else(|| format!("inputs/{}", self.job));
+        let base = self.base_directory();
         match blob.array && self.task.is_none() {
             true if base == "." => key.task.to_string(),
             true => format!("{base}/{}", key.task),
             false => base,
         }
+    }
+
+    /// Returns the directory that has the [directories](Self::directory) of all the input's tasks.
+    #[doc(hidden)]
+    pub fn base_directory(&self) -> String {
+        self.dest.clone().unwrap_or_else(|| format!("inputs/{}", self.job))
     }
 }
 

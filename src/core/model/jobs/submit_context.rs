@@ -191,7 +191,6 @@ impl JobSpec {
     pub fn redact(&mut self) {
         self.redact_for_reader();
         self.env.values_mut().for_each(|value| REDACTED.clone_into(value));
-        // A script's text, with the variables that it sets, is part of the command.
         self.command = vec![REDACTED.to_owned()];
         (self.sweep, self.project) = (None, None);
         if let Some(batch) = &mut self.batch {
@@ -200,9 +199,10 @@ impl JobSpec {
         }
     }
 
-    /// Removes what stays private from a job's [`Readers`](crate::model::Readers): its variables, files and mail addresses.
+    /// Removes what stays private from a job's [`Readers`](crate::model::Readers): its variables, script, files and mail addresses.
     #[doc(hidden)]
     pub fn redact_for_reader(&mut self) {
+        self.command = display_command(self).into_iter().map(str::to_owned).collect();
         // The script's path is part of the command.
         for (_, value) in self.env.iter_mut().filter(|(name, _)| *name != SCRIPT) {
             REDACTED.clone_into(value);
@@ -240,13 +240,22 @@ pub fn variable_names(spec: &JobSpec) -> Vec<&str> {
 
 /// The command as a user would type it: for a script, its interpreter, path and arguments instead of its text.
 pub fn display_command(spec: &JobSpec) -> Vec<&str> {
-    let (mut words, args) =
-        match spec.env.get(SCRIPT).zip(script::ScriptCommand::decode(&spec.command)) {
-            Some((path, script)) => {
-                ([script.interpreter(), vec![path.as_str()]].concat(), script.args)
+    let script = script::ScriptCommand::decode(&spec.command).and_then(|script| {
+        // Clients of 0.2.0 record no path.
+        let name = script.text.starts_with('#').then_some(script.name);
+        Some((spec.env.get(SCRIPT).map(String::as_str).or(name)?, script))
+    });
+    let (mut words, args) = match script {
+        Some((path, script)) => {
+            let mut words = script.interpreter();
+            // `#!/usr/bin/env -S NAME=VALUE PROGRAM` sets a variable.
+            if words[0].ends_with("env") {
+                words.retain(|word| !word.contains('='));
             }
-            None => (Vec::new(), spec.command.as_slice()),
-        };
+            ([words, vec![path]].concat(), script.args)
+        }
+        None => (Vec::new(), spec.command.as_slice()),
+    };
     words.extend(args.iter().map(String::as_str));
     words
 }

@@ -161,7 +161,7 @@ pub fn explain_with(
 fn describe_refusals(id: JobId, job: &Job) -> Vec<String> {
     let Some(refusals) = &job.refusals else { return Vec::new() };
     vec![
-        format!("the job could not start on {}", refusals.describe()),
+        format!("{}{}", Explanation::REFUSALS_PREFIX, refusals.describe()),
         format!(
             "it avoids these workers while others are suitable; after a repair, run `drigs release {id}`"
         ),

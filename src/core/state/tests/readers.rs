@@ -17,7 +17,7 @@ fn cluster() -> World {
 
 fn trees(world: &World, job: u64, user: &str) -> Vec<u64> {
     let trees = world.state.granted_trees(JobId(job), &user.into());
-    trees.iter().map(|it| it.tree.size.0 >> 20).collect()
+    trees.iter().map(|(_, it)| it.tree.size.0 >> 20).collect()
 }
 
 #[test]

@@ -43,8 +43,8 @@ impl Output {
     /// Returns the output's directory in a snapshot.
     pub fn prefix(self) -> &'static Path {
         Path::new(match self {
-            Output::Artifacts => ".drigs-artifacts",
-            Output::Results => ".drigs-results",
+            Output::Artifacts => blob::SNAPSHOT_ARTIFACTS,
+            Output::Results => blob::SNAPSHOT_RESULTS,
         })
     }
 
