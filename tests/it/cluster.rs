@@ -571,7 +571,7 @@ fn the_log_tail_survives_the_loss_of_its_worker() {
     assert_eq!(lab.run_ok(&["logs", &short.to_string()]), "accuracy 0.93\n");
     let whole: String = (1..=100_000).map(|number| format!("{number}\n")).collect();
     assert!(lab.run_ok(&["logs", &long.to_string()]) == whole, "the uploaded log is complete");
-    lab.run_ok(&["storage", "delete", &long.to_string()]);
+    lab.run_ok(&["storage", "delete", "--kind", "log", &long.to_string()]);
     let shown = lab.run_ok(&["logs", &long.to_string()]);
     let (why, end) = shown.split_once('\n').unwrap();
     assert!(why.starts_with("drigs: worker worker-1 has the output"), "{why}");

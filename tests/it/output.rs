@@ -70,7 +70,7 @@ fn every_attempt_is_read_and_followed_wherever_it_ran() {
 
     lab.kill(&job.first_worker);
     assert_eq!(lab.run_ok(&["logs", "--attempt", "1", &job.id]), "attempt 1\n");
-    lab.run_ok(&["storage", "delete", &job.id]);
+    lab.run_ok(&["storage", "delete", "--kind", "log", &job.id]);
     let why = format!("{}.0.1 ran on {}, which is unreachable", job.id, job.first_worker);
     wait_until("the error names the unreachable worker", || {
         let refused = lab.drigs(&["--deadline", "1s", "logs", "--attempt", "1", &job.id]);

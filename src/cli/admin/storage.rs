@@ -1,14 +1,14 @@
 //! `drigs storage`: shows and manages stored files, artifacts, checkpoints and logs.
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::job::lookup::{Among, JobArg};
 use crate::{Failure, Session, Table, screen::table::Cell};
-use drigs_client::api::{
-    ErrorKind,
-    blob::{StorageStatus, unsupported},
-};
+use drigs_client::api::{Consistency, ErrorKind, blob::StorageStatus, level};
+use drigs_core::level::OUTPUT_DELETION;
 use drigs_core::model::{BlobKind, Bytes, JobId, Millis, RuleChange, Setting, UserName};
 
 #[derive(Args, Clone, Debug)]
@@ -27,7 +27,7 @@ enum Action {
     /// Show or change quotas, retention and the size limit of --files
     #[command(alias = "set")]
     Settings(SettingsArgs),
-    /// Delete the stored data of finished jobs, and their directories on workers
+    /// Delete the stored data and output of finished jobs, and their directories on workers
     Delete {
         /// Job IDs or names
         #[arg(required = true, value_name = "JOB")]
@@ -59,6 +59,9 @@ struct SettingsArgs {
     /// Maximum size of a job's --files, such as 2G
     #[arg(long, value_name = "SIZE", value_parser = size)]
     max_files_size: Option<Bytes>,
+    /// Do not ask before lowering --retention. Only a terminal is asked
+    #[arg(short, long)]
+    yes: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -84,6 +87,14 @@ pub async fn run(args: StorageArgs, session: &mut Session<'_>) -> Result<(), Fai
                 session.api.delete_blobs(*job, kind).await?;
                 let what = kind.map_or("data", |kind| kind.as_str());
                 session.screen.note(format!("deleted the stored {what} of job {job}"));
+            }
+            if kind == Some(BlobKind::Log) {
+                session.screen.note("the last lines of output and the workers' copies remain; to delete them too, leave out --kind");
+            } else if kind.is_none()
+                && let Err(error) =
+                    level::require(session.api, "deleting them", OUTPUT_DELETION).await
+            {
+                session.screen.warn([format!("the last lines of output may remain; {error}")]);
             }
             session.screen.report(&json!({ "deleted": jobs }))
         }
@@ -139,14 +150,14 @@ async fn settings(args: SettingsArgs, session: &mut Session<'_>) -> Result<(), F
         args.retention.map(Setting::Retention),
         args.max_files_size.map(Setting::MaxFilesSize),
     ];
-    for setting in changes.into_iter().flatten() {
-        let change = RuleChange::Set(setting);
-        change.check().map_err(|error| Failure::usage(error.to_string()))?;
-        match session.api.change_rules(change).await {
-            // The change is valid, so the controller is too old to decode it.
-            Err(error) if error.kind == ErrorKind::Invalid => return Err(unsupported().into()),
-            result => result?,
-        }
+    let changes = Vec::from_iter(changes.into_iter().flatten().map(RuleChange::Set));
+    changes.iter().try_for_each(RuleChange::check).map_err(|it| Failure::usage(it.to_string()))?;
+    if let Some(retention) = args.retention.filter(|_| !args.yes && session.screen.is_interactive())
+    {
+        confirm_retention(retention, session).await?;
+    }
+    for change in changes {
+        session.api.change_rules(change).await?;
     }
     let settings = session.api.rules(session.consistency).await?.settings;
     session.screen.show(&settings, |_| {
@@ -164,6 +175,30 @@ async fn settings(args: SettingsArgs, session: &mut Session<'_>) -> Result<(), F
             settings.max_files_size
         )
     })
+}
+
+/// If `retention` is lower than the current period, says what it deletes, and asks whether to go on.
+async fn confirm_retention(retention: Millis, session: &mut Session<'_>) -> Result<(), Failure> {
+    let current = session.api.rules(Consistency::Linearizable).await?.settings.retention;
+    if retention >= current {
+        return Ok(());
+    }
+    let amount = match session.api.preview_retention(Duration::from_millis(retention.0)).await {
+        Ok((0, _)) => String::from("No job's data is that old yet."),
+        Ok((1, size)) => format!("That deletes {} of 1 job now.", Bytes(size)),
+        Ok((jobs, size)) => format!("That deletes {} of {jobs} jobs now.", Bytes(size)),
+        Err(error) if error.kind == ErrorKind::Invalid => String::from(
+            "That deletes all older data now. The controllers are too old to say how much that is.",
+        ),
+        Err(error) => return Err(error.into()),
+    };
+    session.screen.note(format!(
+        "The stored files, artifacts, checkpoints and logs of finished jobs will be kept for {retention} instead of {current}. {amount}"
+    ));
+    match session.screen.confirm("Continue?") {
+        true => Ok(()),
+        false => Err(Failure::failed("aborted; nothing was changed")),
+    }
 }
 
 fn size(text: &str) -> Result<Bytes, &'static str> {

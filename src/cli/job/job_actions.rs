@@ -7,7 +7,7 @@ use futures::TryStreamExt as _;
 use serde::Serialize;
 
 use crate::job::lookup::{Among, JobArg};
-use crate::{Failure, Session, context::pages};
+use crate::{Failure, Session, context::pages, setup::whoami};
 use drigs_client::api::{
     ApiError, ErrorKind, JobAction, JobFilter, JobView, MAX_CANCELLED, TargetRef, TaskFilter,
 };
@@ -48,12 +48,17 @@ pub struct CancelArgs {
     /// Cancel jobs in this queue
     #[arg(short = 'p', long, alias = "partition", value_name = "QUEUE")]
     queue: Option<String>,
+    /// Do not ask before a filter cancels jobs of other users. Only a terminal is asked
+    #[arg(short, long)]
+    yes: bool,
 }
 
 /// Page size for listing the jobs or tasks that match a filter.
 const PAGE_SIZE: u32 = 1000;
 /// From this many jobs on, they are cancelled in batches.
 const MIN_BATCH: usize = 20;
+/// Maximum number of one user's jobs that a question names.
+const MAX_NAMED: usize = 10;
 
 pub async fn cancel(args: CancelArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let by_filter = args.user.is_some()
@@ -87,6 +92,9 @@ pub async fn cancel(args: CancelArgs, session: &mut Session<'_>) -> Result<(), F
         session.screen.document.edit(|it| *it = serde_json::json!([]));
         return Ok(());
     }
+    if targets.is_empty() && !args.yes && session.screen.is_interactive() {
+        confirm_others(&jobs, session).await?;
+    }
     let states = if states.is_empty() { StateSet::ALL } else { states.into() };
     let whole = jobs.iter().filter(|job| cancel_action(job, states) == JobAction::Cancel);
     let cancelled =
@@ -98,7 +106,47 @@ pub async fn cancel(args: CancelArgs, session: &mut Session<'_>) -> Result<(), F
         true => Ok(target.to_string()),
         false => perform_and_describe(target, action, session).await,
     };
-    send_all("cancelled", actions.collect(), send, session).await
+    send_all("cancelled", actions.collect(), send, session).await.map_err(|mut failure| {
+        if failure.kind == Some(ErrorKind::Denied) && jobs.iter().any(|it| it.user != jobs[0].user)
+        {
+            failure.message += ". No further job was cancelled; select your own with --user";
+        }
+        failure
+    })
+}
+
+/// Names the jobs of other users that the caller would end, and asks whether to go on.
+async fn confirm_others(jobs: &[JobView], session: &mut Session<'_>) -> Result<(), Failure> {
+    // A controller that cannot identify the caller may still treat them as an admin.
+    let caller = whoami::fetch(session).await.ok();
+    let is_affected = |owner: &UserName| match &caller {
+        Some(it) => {
+            it.may_act_as(owner) && it.job_owner != *owner && it.user.as_ref() != Some(owner)
+        }
+        None => session.user != *owner,
+    };
+    let mut others = Vec::from_iter(jobs.iter().filter(|it| is_affected(&it.user)));
+    if others.is_empty() {
+        return Ok(());
+    }
+    others.order_by_key(|it| (it.user.clone(), it.job_id));
+    session.screen.note("The filters match these jobs of other users:");
+    for own in others.chunk_by(|one, other| one.user == other.user) {
+        let named = own.iter().take(MAX_NAMED).map(|it| format!("{} ({})", it.job_id, it.name));
+        let more = (own.len() > MAX_NAMED).then(|| format!("and {} more", own.len() - MAX_NAMED));
+        session.screen.note(format!(
+            "  {}: {}",
+            own[0].user,
+            Vec::from_iter(named.chain(more)).join(", ")
+        ));
+    }
+    match session.screen.confirm("Cancel them?") {
+        true => Ok(()),
+        false => Err(Failure::failed(format!(
+            "aborted; nothing was cancelled. To select only your own jobs, use --user {}",
+            session.user
+        ))),
+    }
 }
 
 /// Cancels many jobs, each given with its owner, and returns those that it has cancelled. The caller cancels the others one by one,

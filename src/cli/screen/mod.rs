@@ -100,6 +100,13 @@ impl Screen<'_> {
         time.transpose().map_err(|error| Failure::usage(format!("{flag}: {error}")))
     }
 
+    /// Whether a person can see a question and answer it. A released command asks a new question only then, so scripts keep working.
+    pub fn is_interactive(&self) -> bool {
+        use std::io::{IsTerminal as _, stderr, stdin};
+        // Unit tests may run at a terminal too.
+        !cfg!(test) && stdin().is_terminal() && stderr().is_terminal()
+    }
+
     /// Asks a question on stderr, and returns whether the answer on stdin is yes.
     pub fn confirm(&mut self, question: &str) -> bool {
         self.note(format!("{question} [y/N]"));

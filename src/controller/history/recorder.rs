@@ -20,7 +20,7 @@ use crate::{
     monitoring::metrics::Metrics,
 };
 use drigs_client::api::Api;
-use drigs_core::model::Bytes;
+use drigs_core::model::{Bytes, Note};
 
 /// The background tasks that write `history.db`.
 #[derive(Debug)]
@@ -156,6 +156,16 @@ fn write_batch(
     let events = batch.happenings.into_iter().map(event_rows::from_event);
     let records = records.into_iter().map(event_rows::from_audit_record);
     let rows: Vec<StoredEvent> = events.chain(gap).chain(records).collect();
+    let deletions = rows.iter().filter(|it| it.kind == Note::DATA_DELETED);
+    let mut deleted = Vec::from_iter(deletions.filter_map(|it| Some((it.job?.0, it.job?.0))));
+    // The missing events can include deletions.
+    if batch.has_gap {
+        let all = feed.raft.read(|state| state.counters.deleted_jobs.clone());
+        deleted.extend(all.ranges().map(|(first, last)| (u64::from(first), u64::from(last))));
+    }
+    if !deleted.is_empty() {
+        db.delete_output(&deleted)?;
+    }
     if position > stored || !rows.is_empty() {
         db.append(&rows, position)?;
     }

@@ -47,6 +47,14 @@ impl OutputReader {
             None => History::new(&self.raft).task(task).await.map_err(store_error)?,
         };
         let Some(row) = row else { return Err(self.unstarted_error(task).await) };
+        // A worker may not have deleted its copy yet.
+        let number = u32::try_from(task.job.0);
+        if self.raft.read(|state| number.is_ok_and(|it| state.counters.deleted_jobs.contains(it))) {
+            return Err(not_found(format!(
+                "the output of job {} was deleted with `drigs storage delete`",
+                task.job
+            )));
+        }
         let is_known = |number: &u32| (1..=row.attempts).contains(number);
         if let Some(wanted) = request.attempt.filter(|wanted| !is_known(wanted)) {
             let latest = row.attempts;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use drigs_core::model::{ClusterEvent, EventKind, Note, Sort as _, Timestamp};
+use drigs_core::model::{ClusterEvent, EventKind, JobId, Note, Sort as _, Timestamp};
 
 /// Position of an event: the index of its log entry, and its number within that entry.
 pub type EventCursor = (u64, u32);
@@ -163,7 +163,21 @@ impl EventBuffer {
 }
 
 impl Rings {
+    fn delete_output(&mut self, job: JobId) {
+        for (_, event) in self.jobs.iter_mut().rev().filter(|(_, it)| it.what.job() == Some(job)) {
+            if let EventKind::Ended { ending, .. } = &mut event.what {
+                ending.message = None;
+            } else if let EventKind::Submitted { .. } = event.what {
+                break;
+            }
+        }
+    }
+
     fn add(&mut self, cursor: EventCursor, event: ClusterEvent) {
+        if let EventKind::Other(Note { event: Note::DATA_DELETED, job: Some(job), .. }) = event.what
+        {
+            self.delete_output(job);
+        }
         let (ring, limit) = match event.what {
             EventKind::Submitted { .. }
             | EventKind::Started { .. }

@@ -153,6 +153,30 @@ impl HistoryDb {
         })
     }
 
+    /// Removes the messages, which can quote output, from the `ENDED` events of the jobs in these inclusive ranges.
+    pub fn delete_output(&mut self, jobs: &[(u64, u64)]) -> Result<(), Error> {
+        self.write(|db| {
+            // The text is "ATTEMPT on WORKERS: OUTCOME: MESSAGE".
+            let second = "instr(substr(text, instr(text, ': ') + 2), ': ')";
+            let kept = format!("(instr(text, ': ') + {second})");
+            let rows = format!("job BETWEEN ?1 AND ?2 AND kind = 'ENDED' AND {second} > 0");
+            let statements = [
+                format!(
+                    "UPDATE streams SET bytes = bytes - \
+                     (SELECT coalesce(sum(length(text) - {kept}), 0) FROM events WHERE {rows}) WHERE stream = {}",
+                    EventStream::Jobs as i64
+                ),
+                format!("UPDATE events SET text = substr(text, 1, {kept}) WHERE {rows}"),
+            ];
+            for (first, last) in jobs {
+                for sql in &statements {
+                    db.prepare_cached(sql)?.execute([signed(*first), signed(*last)])?;
+                }
+            }
+            Ok(())
+        })
+    }
+
     /// Returns the stored events of one category (`stream`) that match `query`, oldest first.
     pub fn events(
         &self,

@@ -44,6 +44,8 @@ pub struct Rows {
     attempt_usage: Vec<AttemptUsage>,
     /// See [`Changes::removed_users`].
     removed_users: Vec<(UserName, JobId)>,
+    /// See [`Changes::deleted_output`].
+    deleted_output: BTreeMap<JobId, Option<u32>>,
     /// Approximate size of the rows in bytes. A row that changed several times counts each time.
     bytes: usize,
 }
@@ -132,6 +134,7 @@ impl Rows {
             usage: changes.usage,
             attempt_usage: changes.attempt_usage,
             removed_users: changes.removed_users,
+            deleted_output: changes.deleted_output,
             bytes: 0,
         };
         let files = changed.files.values().flatten().map(bytes::Bytes::len).sum::<usize>();
@@ -169,6 +172,7 @@ impl Rows {
         self.files.extend(later.files);
         self.attempt_usage.extend(later.attempt_usage);
         self.removed_users.extend(later.removed_users);
+        self.deleted_output.extend(later.deleted_output);
         for (account, usage) in later.usage {
             *self.usage.entry(account).or_default() += usage;
         }
@@ -196,6 +200,9 @@ impl Rows {
     pub(super) fn write(&self, connection: &Connection) -> Result<(), rusqlite::Error> {
         self.write_jobs(connection)?;
         self.write_tasks(connection)?;
+        for (job, last_attempt) in &self.deleted_output {
+            super::removal::delete_output(connection, *job, *last_attempt)?;
+        }
         for (user, last) in &self.removed_users {
             super::removal::erase_jobs(connection, user, *last)?;
         }

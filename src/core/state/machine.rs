@@ -56,6 +56,8 @@ pub struct State {
     pub(super) new_events: Vec<ClusterEvent>,
     /// See [`Changes::removed_users`].
     pub(super) new_removals: Vec<(UserName, JobId)>,
+    /// See [`Changes::deleted_output`].
+    pub(super) new_deleted_output: BTreeMap<JobId, Option<u32>>,
 }
 
 /// Cluster-wide counters, settings and the state's clock.
@@ -184,6 +186,10 @@ pub struct Changes {
     pub told: Vec<ClusterEvent>,
     /// The users whose archived jobs lose their contents, up to the given job.
     pub removed_users: Vec<(UserName, JobId)>,
+    /// The jobs whose archived tasks lose their output. Each has the highest attempt number so far, because the job can be requeued
+    /// before the store is written. That is `None` if the job itself is archived.
+    #[doc(hidden)]
+    pub deleted_output: BTreeMap<JobId, Option<u32>>,
 }
 
 impl State {
@@ -207,6 +213,7 @@ impl State {
             attempt_usage: std::mem::take(&mut self.new_attempt_usage),
             told: std::mem::take(&mut self.new_events),
             removed_users: std::mem::take(&mut self.new_removals),
+            deleted_output: std::mem::take(&mut self.new_deleted_output),
         }
     }
 
@@ -264,6 +271,7 @@ impl State {
             new_attempt_usage: Vec::new(),
             new_events: Vec::new(),
             new_removals: Vec::new(),
+            new_deleted_output: BTreeMap::new(),
         }
     }
 }

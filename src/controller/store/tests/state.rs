@@ -269,6 +269,42 @@ async fn a_search_by_name_finds_every_match_however_many_there_are() {
     assert_eq!(found, ids.rev().filter(is_match).collect::<Vec<_>>());
 }
 
+/// Each history is written in one transaction, as by a replica that catches up.
+#[tokio::test]
+async fn a_deletion_reaches_archived_jobs_and_spares_a_later_run() {
+    for (history, remains) in [
+        ("blob delete 1 log", true),
+        ("blob delete 1 all", false),
+        ("retire 1; blob delete 1 all", false),
+        ("blob delete 1 all; requeue 1; place 1.0 on a; end 1.0.2 exit 1", true),
+    ] {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let (mut replica, mut model) = (Replica::open(temp_dir.path()), State::default());
+        let at = Timestamp(1_700_000_000_000);
+        let lines = format!(
+            "level 26; worker a; job j; place 1.0 on a; end 1.0.1 exit 1; {history}; retire 1"
+        );
+        let batches = Vec::from_iter(lines.split("; ").map(|line| {
+            let mut command = parse_command(line, &model);
+            if let Command::EndPart { ending, .. } = &mut command {
+                ending.message = Some("sesame".into());
+            }
+            let batch = Batch { at, commands: vec![command] };
+            model.apply_batch(batch.clone());
+            batch
+        }));
+        replica.apply(&batches);
+        let stored = History::new(&replica.db, Progress::new(0));
+        let job = stored.job(JobId(1)).await.unwrap().unwrap();
+        let task = stored.task("1.0".parse().unwrap()).await.unwrap().unwrap();
+        assert_eq!(
+            [format!("{job:?}"), format!("{task:?}")].map(|it| it.contains("sesame")),
+            [remains; 2],
+            "{history}"
+        );
+    }
+}
+
 #[tokio::test]
 async fn history_returns_archived_jobs() {
     let temp_dir = tempfile::tempdir().unwrap();

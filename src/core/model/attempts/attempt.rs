@@ -386,6 +386,16 @@ impl Ending {
             && !self.blameless
     }
 
+    /// Deletes the last lines of output, and the message, which can quote them.
+    #[doc(hidden)]
+    pub fn delete_output(&mut self) {
+        self.tail = None;
+        if self.message.is_some() && self.reason != EndReason::DependencyFailed {
+            self.message =
+                Some(String::from("the job's files were deleted, and so was its output"));
+        }
+    }
+
     /// Appends `text` to the outcome's message.
     pub fn append_message(&mut self, text: &str) {
         self.message = Some(match self.message.take() {

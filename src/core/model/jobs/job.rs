@@ -114,6 +114,13 @@ impl Hold {
 }
 
 impl Job {
+    /// Deletes every text that can quote the job's output.
+    #[doc(hidden)]
+    pub fn delete_output(&mut self) {
+        (self.warning, self.refusals) = (None, None);
+        self.first_failure.iter_mut().for_each(|it| it.ending.delete_output());
+    }
+
     /// The maximum of [`Job::data_wait`].
     #[doc(hidden)]
     pub const DATA_WAIT: Millis = Millis::from_secs(60);

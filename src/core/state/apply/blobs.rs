@@ -1,6 +1,6 @@
 //! Commands that record and delete uploads in the blob store.
 
-use crate::level::{OVERLAP_LEVEL, PROTECTION_LEVEL, WORKER_FAULTS_LEVEL};
+use crate::level::{OUTPUT_DELETION, OVERLAP_LEVEL, PROTECTION_LEVEL, WORKER_FAULTS_LEVEL};
 use crate::model::{
     BlobChange, BlobCommit, BlobKey, BlobKind, BlobRef, Bytes, EventKind, Hold, JobId, Note,
     TreeRef, UserName,
@@ -25,6 +25,13 @@ impl State {
                 self.delete_blobs(job, kind);
                 if kind.is_none() && self.counters.feature_level >= WORKER_FAULTS_LEVEL {
                     self.mark_deleted(job);
+                }
+                // A large array takes several commands, of which only the last need do this.
+                if kind.is_none()
+                    && self.counters.feature_level >= OUTPUT_DELETION
+                    && self.blobs_of(job, None).next().is_none()
+                {
+                    self.delete_output(job);
                 }
             }
             BlobChange::Expire { job } => self.expire_blobs(job),
@@ -157,6 +164,19 @@ impl State {
         if kind.is_none_or(|kind| kind == BlobKind::Files) {
             self.drop_inline_files(job);
         }
+    }
+
+    /// Deletes the output that the job's record quotes, and tells the store to do so in its tasks and events.
+    fn delete_output(&mut self, id: JobId) {
+        let job = self.jobs.get(&id).cloned();
+        self.new_deleted_output.insert(id, job.as_ref().map(|it| it.highest_attempt));
+        if let Some(mut job) = job {
+            job.delete_output();
+            self.put_job(id, job);
+        }
+        let note =
+            Note::new(Note::DATA_DELETED, format!("job {id}: its data and output were deleted"));
+        self.emit(Some(id), EventKind::Other(Note { job: Some(id), ..note }));
     }
 
     fn mark_deleted(&mut self, job: JobId) {

@@ -58,6 +58,7 @@ impl State {
             // These go with the jobs and their uploads.
             tasks: _,
             retained_jobs: _,
+            new_deleted_output: _,
             // These expire by themselves.
             keys: _,
             recalled_keys: _,

@@ -28,6 +28,30 @@ fn is_stored(world: &World, job: u64) -> bool {
     world.state.blobs_of(JobId(job), None).next().is_some()
 }
 
+#[test]
+fn a_preview_counts_what_a_lower_retention_deletes() {
+    for minutes in 1..=5 {
+        let mut world = with_result(crate::level::OUTPUT_DELETION);
+        for job in 2..=4 {
+            accept(&mut world, &format!("job j files f{job} {job}M; cancel {job}"));
+            lead(&mut world, 60);
+        }
+        accept(&mut world, "job unfinished files z 9M; blob delete 3 all");
+        let totals = |world: &World| {
+            let size = world.state.storage_totals().map(|(_, it)| it.0).sum::<u64>();
+            (world.state.retained_jobs.len() as u64, size)
+        };
+        let before = totals(&world);
+        let (jobs, size) = world.state.expiring_under(Millis::from_secs(60 * minutes), world.now);
+        accept(&mut world, &format!("set retention {minutes}m"));
+        lead(&mut world, 0);
+        assert_eq!(
+            (jobs > 0, totals(&world)),
+            (minutes <= 3, (before.0 - jobs, before.1 - size.0))
+        );
+    }
+}
+
 /// Tr3kkR/Yuzu#2348 and #2361: one wrong reading of the clock deleted everything, without a record.
 #[test]
 fn a_jump_postpones_the_expiry_which_is_one_event() {
