@@ -8,12 +8,12 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::{
     agent::backups::Backups,
     args::LeaveArgs,
-    cluster::{Cluster, drigs},
+    cluster::Cluster,
+    jobs::{running_jobs, stop_jobs},
     layout::{Layout, Readers, create_dir, load, remove, rename, save},
     lineage,
     login::Login,
     note,
-    process::output,
     records::{POLL_INTERVAL, Settings, State, Status, current_status},
     systemd, termination,
 };
@@ -143,13 +143,6 @@ fn clear(layout: &Layout, confirmed: Confirmed) -> anyhow::Result<PathBuf> {
     layout.entries().iter().try_for_each(|it| remove(it)).map(|()| archive)
 }
 
-/// Returns the number of attempts that run here, or whose results the cluster does not have yet.
-pub fn running_jobs(layout: &Layout) -> usize {
-    let entries = fs::read_dir(layout.worker().join("attempts")).into_iter().flatten().flatten();
-    let is_attempt = |name: &str| name.parse::<drigs_core::model::AttemptId>().is_ok();
-    entries.filter(|it| it.file_name().to_str().is_some_and(is_attempt)).count()
-}
-
 /// Ends the machine's membership, while its agent still runs.
 async fn withdraw(
     layout: &Layout,
@@ -238,13 +231,6 @@ async fn stop_everything(layout: &Layout, settings: &Settings) -> anyhow::Result
         save(&layout.settings(), settings, Readers::Owner)?;
     }
     stopped
-}
-
-pub async fn stop_jobs(layout: &Layout) -> anyhow::Result<()> {
-    if layout.worker().join("attempts").exists() {
-        output(drigs(layout, ["worker", "stop-all", "--data-dir"]).arg(layout.worker())).await?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@
 mod agent;
 mod args;
 mod cluster;
+mod jobs;
 mod launch;
 mod layout;
 mod leave;

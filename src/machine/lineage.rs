@@ -10,8 +10,8 @@ use tracing::warn;
 
 use crate::{
     agent::{backups, controller},
+    jobs::stop_jobs,
     layout::{Layout, Readers, create_dir, load, load_if_present, rename, save, write},
-    leave::stop_jobs,
 };
 use drigs_client::api::machines::{FreshIds, KnownLineage, MachineOrders, Management, files};
 use drigs_core::model::{AttemptId, Problem, ProblemKind, contest::Work, revocations::Revocations};

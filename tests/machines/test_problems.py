@@ -62,4 +62,5 @@ class Problems(MachinesTest):
         a.power_on()
         a.wait_for_problem("offline", "b")
         self.assertEqual(a.machines()["b"]["role"], "copy")
+        wait_for("the end of its wait for b", lambda: "asks the others" not in a.drigs("status").stdout, interval=1)
         self.assertEqual([it["kind"] for it in a.json("status")["problems"]], ["offline"])

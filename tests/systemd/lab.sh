@@ -51,6 +51,24 @@ cluster_and_job_survive_the_reboot() {
     prints 'attempt [2-9] drigs-ann' as laptop drigs logs "$(<interrupted)"
 }
 
+# The copy has new inodes, as it would on another disk.
+moved_data_runs_again() {
+    systemctl stop "${units[@]}"
+    cp -a /var/lib/drigs /srv/moved && rm -r /var/lib/drigs && ln -s /srv/moved /var/lib/drigs
+    as olga sudo drigs join --moved-data
+    wait_until units_are active
+    prints 'attempt [2-9] drigs-ann' as laptop drigs logs "$(<interrupted)"
+    [ "$(run_as_ann -G 1 -- sh -c 'cat ~/kept')" = drigs-ann ]
+}
+
+agent_learns_of_damage_from_the_exit_code() {
+    systemctl stop "${units[@]}"
+    rm /var/lib/drigs/controller/log.db*
+    systemctl start drigs-machine
+    wait_until prints 'status=65' journalctl -b -o cat -u drigs-controller
+    wait_until prints 'sets that data aside' journalctl -b -o cat -u drigs-machine
+}
+
 machine_has_left() {
     units_are inactive
     [ -z "$(find /etc/systemd/system -name 'drigs-*')" ]
@@ -112,6 +130,8 @@ first_boot() {
 second_boot() {
     run_test cluster_and_job_survive_the_reboot
     run_test jobs_read_no_key_token_or_database
+    run_test moved_data_runs_again
+    run_test agent_learns_of_damage_from_the_exit_code
     run_test last_machine_leaves
     run_test machine_joins_another_cluster
     run_test joined_machine_leaves

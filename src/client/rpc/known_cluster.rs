@@ -16,8 +16,10 @@ use parking_lot::Mutex;
 use tonic::body::Body;
 use tower::{ServiceExt as _, service_fn, util::BoxCloneSyncService};
 
-use crate::{api::ApiError, durable, rpc::connector::GrpcChannel, telemetry::print_stderr};
+use crate::{api::ApiError, durable, telemetry::print_stderr};
 use drigs_core::model::{Lineage, Timestamp};
+
+type Channel<E> = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, E>;
 
 /// Its value is `REBUILT_AT REBUILDS CLUSTER_ID`, or `refused` in a response.
 pub const HEADER: &str = "drigs-known-cluster";
@@ -48,7 +50,7 @@ impl KnownCluster {
         encode(&self.lineage.lock())
     }
 
-    pub(super) fn attach(self: Arc<Self>, channel: GrpcChannel) -> GrpcChannel {
+    pub(super) fn attach<E: 'static>(self: Arc<Self>, channel: Channel<E>) -> Channel<E> {
         BoxCloneSyncService::new(service_fn(move |mut request: http::Request<Body>| {
             let (this, sent) = (self.clone(), self.lineage.lock().clone());
             request.headers_mut().insert(HEADER, encode(&sent));

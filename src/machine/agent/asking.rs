@@ -4,8 +4,8 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::{
+    jobs::running_jobs,
     layout::{Layout, Readers, remove, write},
-    leave::running_jobs,
     lineage, programs,
     records::{Settings, State},
 };

@@ -62,7 +62,7 @@ impl Installation {
             }
         };
         ensure!(
-            !needs_new_owner(layout) || crate::leave::running_jobs(layout) == 0,
+            !needs_new_owner(layout) || crate::jobs::running_jobs(layout) == 0,
             "the worker will run as root, so its jobs must finish first; run `drigs worker drain --wait NAME`"
         );
         let controller = node.map(|it| it.node_id).zip(controller);
