@@ -43,7 +43,8 @@
 ///   A job records the commits of its Git submodules.
 /// - 25: a job can resume from another job's checkpoints, its artifacts can be optional, and its owner can let other users read it.
 /// - 26: deleting a job's data also deletes its last lines of output. Only people's requests count against a confirmed rebuild.
-pub const FEATURE_LEVEL: u32 = 26;
+/// - 27: the nodes of an attempt start together and share one snapshot. A job can ask for a launcher's variables.
+pub const FEATURE_LEVEL: u32 = 27;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
 /// applies each entry under the same rules.
@@ -165,3 +166,5 @@ pub const OUTPUT_DELETION: u32 = 26;
 pub const PRIVATE_SCRIPTS: u32 = 26;
 /// First feature level at which only people's requests count against a confirmed rebuild.
 pub const REQUESTS_LEVEL: u32 = 26;
+/// First feature level at which an attempt can be [coordinated](crate::model::Attempt::is_coordinated).
+pub const COORDINATED_GANGS: u32 = 27;

@@ -351,6 +351,7 @@ fn order(state: &State, id: WorkerId, attempt_id: AttemptId, lease: Lease) -> Op
         user: Some(job.user.clone()),
         idle_gpus: state.queues.get(&job.spec.queue).map(|it| it.idle_gpus).unwrap_or_default(),
         read_ahead: Vec::new(),
+        is_coordinated: attempt.is_coordinated,
         node_list: match job.spec.batch().steps.is_some()
             || (2..=MAX_CHECKED_NODES).contains(&attempt.parts.len())
         {

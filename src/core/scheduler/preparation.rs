@@ -123,6 +123,7 @@ fn assignment(
         run_lease: None,
         stop: None,
         prefetched: false,
+        is_coordinated: false,
         node: 0,
         nodes: 1,
         world_size: 1,

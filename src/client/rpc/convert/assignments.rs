@@ -159,6 +159,7 @@ fn same_body(one: &Assignment, other: &Assignment) -> bool {
         && (one.idle_gpus, &one.node_list) == (other.idle_gpus, &other.node_list)
         && (one.node, one.nodes, one.world_size) == (other.node, other.nodes, other.world_size)
         && (one.begun, &one.master) == (other.begun, &other.master)
+        && one.is_coordinated == other.is_coordinated
 }
 
 fn same_spec(one: &Arc<JobSpec>, other: &Arc<JobSpec>) -> bool {
@@ -179,6 +180,7 @@ fn body(order: &Assignment, spec: u64) -> proto::OrderBody {
         idle_gpus: order.idle_gpus.to_proto(),
         node_list: order.node_list.to_proto(),
         read_ahead: order.read_ahead.to_proto(),
+        is_coordinated: order.is_coordinated,
     }
 }
 
@@ -274,6 +276,7 @@ impl Decoder {
             idle_gpus: Wire::from_proto(body.idle_gpus, "order.idle_gpus")?,
             node_list: Wire::from_proto(body.node_list, "order.node_list")?,
             read_ahead: Wire::from_proto(body.read_ahead, "order.read_ahead")?,
+            is_coordinated: body.is_coordinated,
         };
         Ok(Cached { order, spec: body.spec })
     }

@@ -67,6 +67,9 @@ pub struct Assignment {
     /// The inputs and checkpoints that a [preparation](AttemptId::is_preparation) reads into the worker's cache.
     #[doc(hidden)]
     pub read_ahead: Vec<InputTree>,
+    /// See [`Attempt::is_coordinated`](crate::model::Attempt::is_coordinated).
+    #[doc(hidden)]
+    pub is_coordinated: bool,
 }
 
 /// The rendezvous address at which rank 0 listens for the other ranks.

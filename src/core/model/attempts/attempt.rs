@@ -83,6 +83,11 @@ pub struct Attempt {
     /// preemptions does not apply to such an attempt.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lender: Option<JobId>,
+    /// Whether the attempt's nodes share one start, one clock and one snapshot. True if it has several nodes, and all its workers
+    /// supported that when it was assigned.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[doc(hidden)]
+    pub is_coordinated: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

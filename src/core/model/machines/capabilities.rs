@@ -47,6 +47,9 @@ impl Capabilities {
     /// The worker runs [preparations](crate::model::AttemptId::is_preparation). No job needs that.
     #[doc(hidden)]
     pub const PREPARATION: Self = Self(16_384);
+    /// The worker runs [coordinated](crate::model::Attempt::is_coordinated) attempts.
+    #[doc(hidden)]
+    pub const GANGS: Self = Self(32_768);
     pub const ALL: Self = Self(
         Self::STREAMS.0
             | Self::BLOBS.0
@@ -98,6 +101,7 @@ impl fmt::Display for Capabilities {
             (Self::EXACT_RESULTS, "the job settings of feature level 14 and sweep values in paths"),
             (Self::PROJECTS, "projects and datasets"),
             (Self::ENVIRONMENTS, "the dependency files and options of feature level 19"),
+            (Self::GANGS, "one start and one snapshot for all nodes of a job"),
             (Self::UV, "uv"),
             (Self::PIXI, "pixi"),
             (Self::APPTAINER, "apptainer"),

@@ -75,6 +75,7 @@ impl State {
             reinstated: false,
             sleeps: false,
             lender: lender.filter(|_| self.counters.feature_level >= LENDING_LEVEL),
+            is_coordinated: self.can_coordinate(&slices),
         };
         job.queued.remove(id.index);
         job.highest_attempt = job.highest_attempt.max(number);

@@ -2,13 +2,25 @@
 
 use std::sync::Arc;
 
-use crate::level::WAITING_LEVEL;
+use crate::level::{COORDINATED_GANGS, WAITING_LEVEL};
 use crate::model::{
-    Attempt, AttemptId, AttemptStage, Job, JobId, PartStatus, StopReason, TaskStatus, WorkerId,
+    Attempt, AttemptId, AttemptStage, Capabilities, Job, JobId, PartStatus, Slice, StopReason,
+    TaskStatus, WorkerId,
 };
 use crate::state::{Outcome, Rejection, State};
 
 impl State {
+    /// Whether an attempt on `slices` is [coordinated](Attempt::is_coordinated).
+    pub(super) fn can_coordinate(&self, slices: &[Slice]) -> bool {
+        let is_capable = |slice: &Slice| {
+            let worker = self.workers.get(&slice.worker);
+            worker.is_some_and(|it| it.capabilities.contains(Capabilities::GANGS))
+        };
+        self.counters.feature_level >= COORDINATED_GANGS
+            && slices.len() > 1
+            && slices.iter().all(is_capable)
+    }
+
     pub(super) fn set_stage(
         &mut self,
         id: AttemptId,

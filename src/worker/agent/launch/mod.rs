@@ -122,7 +122,8 @@ impl LaunchBuilder {
 
     pub fn capabilities(&self) -> Capabilities {
         let apptainer = self.apptainer.as_ref().map(|_| Capabilities::APPTAINER);
-        system::programs::capabilities() | Capabilities::PREPARATION | apptainer.unwrap_or_default()
+        let optional = Capabilities::PREPARATION | Capabilities::GANGS;
+        system::programs::capabilities() | optional | apptainer.unwrap_or_default()
     }
 
     /// Builds the command, environment and limits with which an assigned attempt starts. If the attempt cannot start here, returns
