@@ -74,7 +74,7 @@ class SharedLab:
 
     @contextlib.contextmanager
     def losing_one_of(self, hosts):
-        """Waits until one of these machines is the next to be lost, runs the block, and waits for the loss."""
+        """Waits until one of these machines is the next to be lost, runs the block, and waits for the loss. The first is preferred."""
         me = threading.get_ident()
         with self.changed:
             self.waiting[me] = hosts
@@ -94,7 +94,7 @@ class SharedLab:
         with self.changed:
             try:
                 while self.changed.wait_for(lambda: len(self.waiting) == self.unfinished) and self.waiting:
-                    ((host, _),) = Counter(host for hosts in self.waiting.values() for host in hosts).most_common(1)
+                    ((host, _),) = Counter(hosts[0] for hosts in self.waiting.values()).most_common(1)
                     self.chosen = {it for it, hosts in self.waiting.items() if host in hosts}
                     self.changed.notify_all()
                     self.changed.wait_for(lambda: self.ready == self.chosen)

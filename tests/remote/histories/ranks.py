@@ -11,11 +11,11 @@ from drigs_testing import TIMEOUT, wait_for
 class Ranks:
     """Waits until all ranks have connected to `server` and have loaded their checkpoint. Calls `check` while it waits.
 
-    Between two calls, all ranks pause after the save of `step`, and `weights` has the weights of each. `hosts` has their addresses.
+    Between two calls, all ranks pause after the save of `step`, and `weights` has the weights of each. `hosts` has the address of each.
     """
 
     def __init__(self, stack, server, count, check=lambda: None):
-        self.all, self.links, self.hosts = range(count), {}, set()
+        self.all, self.links, self.hosts = range(count), {}, {}
         for _ in self.all:
             wait_for("a rank to start", lambda: select.select([server], [], [], 5)[0] or check(), interval=0)
             connection, (host, _) = server.accept()
@@ -25,7 +25,7 @@ class Ranks:
             rank, world = json.loads(lines.readline())
             assert world == count and rank not in self.links, f"rank {rank} of {world} started, after {list(self.links)} of {count}"
             self.links[rank] = connection, lines
-            self.hosts.add(host)
+            self.hosts[rank] = host
         self._arrive()
 
     def order(self, order, ranks=None):

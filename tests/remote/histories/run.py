@@ -121,8 +121,8 @@ class Run(contextlib.ExitStack):
     def start(self):
         """Waits for the next attempt, and checks what its ranks have loaded."""
         ranks = Ranks(self, self.server, self.nodes, self.check_job_goes_on)
-        self.note(f"job {self.jobs[-1]} starts at step {ranks.step} on {sorted(ranks.hosts)}")
-        assert len(ranks.hosts) == self.nodes, "two nodes share a machine"
+        self.note(f"job {self.jobs[-1]} starts at step {ranks.step} on {[ranks.hosts[it] for it in ranks.all]}")
+        assert len({*ranks.hosts.values()}) == self.nodes, "two nodes share a machine"
         assert ranks.step >= self.stored, f"the job went back to step {ranks.step} from step {self.stored}"
         assert all(it == self.by_hand.weights[ranks.step] for it in ranks.weights), f"the weights are not those of step {ranks.step}"
         self.stored = ranks.step
@@ -158,7 +158,7 @@ class Run(contextlib.ExitStack):
 
     def interrupt(self, ranks, it):
         if it.kind == "lose":
-            with self.lab.losing_one_of(ranks.hosts):
+            with self.lab.losing_one_of([ranks.hosts[it.rank], *ranks.hosts.values()]):
                 self.reach(ranks, it)
         elif it.kind == "preempt":
             ranks.save_at_sigterm(lambda: self.cluster.drigs("requeue", self.jobs[-1]))
