@@ -65,7 +65,8 @@ class SharedLab:
                 except Exception as error:
                     cause = error if isinstance(error, AssertionError) else traceback.format_exc()
                     print(f"\n--- seed {seed} failed: {cause}\n{run.describe()}\n", end="", file=sys.stderr)
-                    self.cluster.drigs("cancel", *run.jobs, check=False)
+                    for job in run.jobs:
+                        self.cluster.drigs("cancel", job, check=False)
                     return False
         finally:
             with self.changed:

@@ -7,6 +7,7 @@ import shutil
 import socket
 import subprocess
 import tempfile
+import threading
 import time
 from pathlib import Path
 
@@ -15,6 +16,8 @@ from drigs_testing import reserved_address, wait_for
 from .ranks import Ranks
 
 PROGRAM = Path(__file__).with_name("program.py")
+# If all histories started at once, a busy machine would answer the submissions too late.
+STARTING = threading.Semaphore(4)
 
 
 def command(history, program, directory):
@@ -74,17 +77,20 @@ class Run(contextlib.ExitStack):
         super().__init__()
         self.history, self.lab, self.cluster = history, lab, lab.cluster
         self.dir = Path(tempfile.mkdtemp(dir=self.cluster.cwd))
-        self.by_hand = RunByHand(history, self.dir / "by-hand", self.cluster.base_env)
+        with STARTING:
+            self.by_hand = RunByHand(history, self.dir / "by-hand", self.cluster.base_env)
         self.server = self.enter_context(socket.create_server((self.cluster.controllers[0].host, 0)))
         self.nodes, self.stored, self.jobs, self.events, self.began = history.nodes, 0, [], [], time.monotonic()
 
     def check(self):
-        self.submit()
-        for interruption in self.history.interruptions:
+        with STARTING:
+            self.submit()
             ranks = self.start()
+        for interruption in self.history.interruptions:
             self.train(ranks, interruption.step - 1)
             self.interrupt(ranks, interruption)
-        self.finish(self.start())
+            ranks = self.start()
+        self.finish(ranks)
 
     def finish(self, ranks):
         self.train(ranks, self.history.steps)
