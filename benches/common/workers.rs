@@ -314,6 +314,7 @@ impl Worker {
         Report {
             complete_datasets: Vec::new(),
             in_setup: Vec::new(),
+            progress: Vec::new(),
             deleted: Vec::new(),
             expired: Vec::new(),
             outside_memory: Default::default(),

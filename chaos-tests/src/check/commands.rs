@@ -124,6 +124,7 @@ pub enum Command {
         level: u32,
     },
     SetStage {},
+    SetProgress {},
     RecordDeletion {},
     SetCapabilities {},
     SetRenewers {},

@@ -145,6 +145,7 @@ impl Model {
             Command::RaiseFeatureLevel { level } => self.level = self.level.max(*level),
             Command::SetPriority {}
             | Command::SetStage {}
+            | Command::SetProgress {}
             | Command::RecordDeletion {}
             | Command::SettleWorker {}
             | Command::DrainWorker {}

@@ -629,6 +629,7 @@ pub fn order(index: u32, spec: Arc<JobSpec>) -> Assignment {
         node: 1,
         nodes: 3,
         is_coordinated: false,
+        common: None,
         world_size: 6,
         begun: false,
         master: Some(Master { address: "10.0.0.1".into(), port: 20_001 }),

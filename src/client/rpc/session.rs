@@ -129,6 +129,9 @@ pub struct Report {
     /// The results of running attempts that have changed since the session's last report.
     #[doc(hidden)]
     pub results: Vec<(AttemptId, Results)>,
+    /// The running coordinated attempts whose setup has ended.
+    #[doc(hidden)]
+    pub progress: Vec<(AttemptId, drigs_core::model::Progress)>,
 }
 
 /// A message from a controller to a worker.

@@ -9,8 +9,8 @@ use drigs_core::level::WORKER_FAULTS_LEVEL;
 use drigs_core::model::{
     AllocatedNode, Assignment, Attempt, AttemptId, AttemptReport, AttemptStage, Backend,
     BlobChange, BlobKind, Capabilities, Collect as _, EndReason, Hold, Job, JobSpec, LostAfter,
-    Master, Millis, Part, PartStatus, Phase, RenewalGrant, RunLease, Sort as _, StopReason,
-    Timestamp, Worker, WorkerId, submit_context,
+    Master, Millis, Part, PartStatus, Phase, Progress, RenewalGrant, RunLease, Sort as _,
+    StopReason, Timestamp, Worker, WorkerId, submit_context,
 };
 use drigs_core::scheduler::{
     Destinations, Planner, View, handover, has_other_gpus, may_try_elsewhere,
@@ -193,11 +193,30 @@ pub fn stage_commands(
             };
             let attempt = state.live_attempt(*id)?;
             let part = attempt.part_on(worker).filter(|it| it.is_live() && it.stage != stage)?;
+            // The parts of a coordinated attempt leave their setup together, at its common start.
+            if attempt.is_coordinated && stage != AttemptStage::Upload {
+                return None;
+            }
             // An attempt that gives way uses no retry, even if its command starts before the stop arrives.
             (attempt.stop.is_none() || part.stage != AttemptStage::Setup)
                 .then_some(Command::SetStage { attempt: *id, worker, stage })
         });
     commands.filter(|command| state.counters.feature_level >= command.level()).collect()
+}
+
+/// Returns the commands that record the `progress` of a worker's coordinated attempts. They must follow the commands that start
+/// those.
+pub fn progress_commands(
+    state: &State,
+    worker: WorkerId,
+    progress: &[(AttemptId, Progress)],
+) -> Vec<Command> {
+    let commands = progress.iter().filter_map(|&(attempt, progress)| {
+        let part = state.live_attempt(attempt).filter(|it| it.is_coordinated)?.part_on(worker)?;
+        let is_new = part.is_live() && part.progress != Some(progress);
+        is_new.then_some(Command::SetProgress { attempt, worker, progress })
+    });
+    commands.collect()
 }
 
 /// Returns the commands that record the `warnings` of a worker's attempts in the jobs that have none yet. They must precede the
@@ -305,7 +324,9 @@ fn command_for(state: &State, worker: WorkerId, report: &AttemptReport) -> Optio
             ending.append_message("no other worker that the job may use suits either: install a build for these GPUs and drivers, or pass --min-cuda none if the job does not use that package on the GPU");
         }
     }
-    last_error::put_first(&mut ending);
+    if ending.reason != EndReason::Success {
+        last_error::put_first(&mut ending, &last_error::Context::of(state, attempt, worker));
+    }
     if let Some(hint) =
         state.jobs.get(&attempt.task.job).and_then(|job| left_out::hint(&job.spec, &ending))
     {
@@ -321,14 +342,30 @@ fn command_for(state: &State, worker: WorkerId, report: &AttemptReport) -> Optio
 /// If the worker were told to keep running that attempt, the task could run twice, here and as a retry elsewhere. The risk ends
 /// when the worker's reconnection is committed: by then, the proposal has either been applied or can no longer be.
 pub fn orders(state: &State, worker: WorkerId, lease: Lease) -> Option<Vec<Assignment>> {
+    orders_at(state, worker, lease, state.counters.now)
+}
+
+/// Like [`orders`], at a time `now` after the last log entry.
+pub fn orders_at(
+    state: &State,
+    worker: WorkerId,
+    lease: Lease,
+    now: Timestamp,
+) -> Option<Vec<Assignment>> {
     state.workers.get(&worker).filter(|row| row.is_connected())?;
     let waiting = state.prefetched(worker).into_set();
     let immediate = state.attempts_on(worker).filter(|attempt| !waiting.contains(attempt));
     let all = immediate.chain(state.prefetched(worker));
-    Some(all.filter_map(|attempt| order(state, worker, attempt, lease)).collect())
+    Some(all.filter_map(|attempt| order(state, worker, attempt, lease, now)).collect())
 }
 
-fn order(state: &State, id: WorkerId, attempt_id: AttemptId, lease: Lease) -> Option<Assignment> {
+fn order(
+    state: &State,
+    id: WorkerId,
+    attempt_id: AttemptId,
+    lease: Lease,
+    now: Timestamp,
+) -> Option<Assignment> {
     let worker = state.workers.get(&id)?;
     let attempt = state.live_attempt(attempt_id)?;
     let job = state.jobs.get(&attempt_id.task.job)?;
@@ -352,6 +389,7 @@ fn order(state: &State, id: WorkerId, attempt_id: AttemptId, lease: Lease) -> Op
         idle_gpus: state.queues.get(&job.spec.queue).map(|it| it.idle_gpus).unwrap_or_default(),
         read_ahead: Vec::new(),
         is_coordinated: attempt.is_coordinated,
+        common: attempt.common_progress(now),
         node_list: match job.spec.batch().steps.is_some()
             || (2..=MAX_CHECKED_NODES).contains(&attempt.parts.len())
         {

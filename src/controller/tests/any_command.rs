@@ -311,6 +311,10 @@ fn leader() -> impl Strategy<Value = Command> {
         1 => (attempt_id(), worker_id()).prop_map(|(attempt, worker)| Command::DropRunLease { attempt, worker }),
         3 => (attempt_id(), worker_id(), prop::sample::select(drigs_core::model::AttemptStage::ALL.to_vec()))
             .prop_map(|(attempt, worker, stage)| Command::SetStage { attempt, worker, stage }),
+        2 => (attempt_id(), worker_id(), prop::sample::select(drigs_core::model::Barrier::ALL.to_vec()), amount().prop_map(Millis))
+            .prop_map(|(attempt, worker, barrier, paused_for)| Command::SetProgress {
+                attempt, worker, progress: drigs_core::model::Progress { barrier, paused_for }
+            }),
         1 => (attempt_id(), worker_id()).prop_map(|(attempt, worker)| Command::RecordExpiry { attempt, worker }),
         1 => (attempt_id(), worker_id()).prop_map(|(attempt, worker)| Command::RecordDeletion { attempt, worker }),
         3 => (attempt_id(), worker_id()).prop_map(|(attempt, worker)| Command::ReleasePart { attempt, worker, epoch: Epoch(1) }),

@@ -64,7 +64,8 @@ fn max_size(order: &Assignment) -> usize {
     let gpus = order.slice.gpus.iter().map(|grant| 24 + grant.gpu.as_str().len());
     let nodes = order.node_list.iter().map(|it| 56 + it.name.as_str().len() + it.address.len());
     let master = order.master.iter().map(|master| 12 + master.address.len());
-    200 + gpus.chain(nodes).chain(master).sum::<usize>()
+    let common = if order.is_coordinated { 40 } else { 0 };
+    200 + common + gpus.chain(nodes).chain(master).sum::<usize>()
 }
 
 #[cfg(test)]

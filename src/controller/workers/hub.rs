@@ -512,6 +512,7 @@ impl Session {
                 &report.attempts,
                 &report.in_setup,
             ));
+            commands.extend(reconcile::progress_commands(state, self.worker, &report.progress));
             commands.extend(reconcile::release_commands(state, self.worker, &report.releasable));
             commands.extend(reconcile::unpausable_commands(state, self.worker, &report.unpausable));
             commands.extend(reconcile::room_commands(
@@ -572,7 +573,7 @@ impl Session {
             return false;
         }
         let index = *self.hub.raft.applied().borrow();
-        let lease = self.term.lease;
+        let (lease, now) = (self.term.lease, self.term.now());
         let members = self.hub.raft.members().borrow().clone();
         let mut preparations =
             self.term.preparations.borrow().get(&self.worker).cloned().unwrap_or_default();
@@ -585,7 +586,7 @@ impl Session {
             let is_recorded = !records_leases(state) || row.lease >= lease.length;
             let renewal = reconcile::renewal_grant(row, &members);
             let limit = |all| assignment_limit::limit(state, self.worker, all, &sent.attempts);
-            let orders = || reconcile::orders(state, self.worker, lease).map(limit);
+            let orders = || reconcile::orders_at(state, self.worker, lease, now).map(limit);
             is_recorded.then(|| (orders(), renewal, version))
         });
         // End the session so that the worker registers again. Either it was forgotten and would stay idle forever, or its lease

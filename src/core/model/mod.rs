@@ -31,6 +31,7 @@ pub use self::attempts::failover::{
     Connection, DEFAULT_FAILOVER, FenceReply, MAX_FAILOVER, MIN_FAILOVER, Recipient, RenewalGrant,
     RenewalReport, Renewers, RunLease, Silence, run_lease,
 };
+pub use self::attempts::progress::{Barrier, CommonProgress, Progress};
 pub use self::attempts::quick_failures::QuickFailures;
 pub use self::attempts::refusal::{Findings, Refusals};
 pub use self::attempts::results::Results;
@@ -44,7 +45,8 @@ pub use self::check::remote::check_secret_name;
 pub use self::check::typos;
 pub use self::check::{SpecError, check_queue, check_token, check_user};
 pub use self::cluster::blob::{
-    BlobChange, BlobCommit, BlobHash, BlobKey, BlobKind, BlobRef, Downloads, InputTree, TreeRef,
+    BlobChange, BlobCommit, BlobHash, BlobKey, BlobKind, BlobRef, Downloads, GangCommit, InputTree,
+    NodeTree, TreeRef,
 };
 pub use self::cluster::cluster_event::{ClusterEvent, EventKind, Note};
 pub use self::cluster::dataset::{

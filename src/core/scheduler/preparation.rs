@@ -124,6 +124,7 @@ fn assignment(
         stop: None,
         prefetched: false,
         is_coordinated: false,
+        common: None,
         node: 0,
         nodes: 1,
         world_size: 1,

@@ -8,8 +8,8 @@ use std::{
 use super::{MeasuredVram, Planner, View};
 use crate::{
     model::{
-        Attempt, AttemptId, AttemptStage, Bytes, EndReason, Ending, GpuUuid, Job, Millis, Part,
-        PartStatus, StopReason, TaskId, Timestamp, WorkerId,
+        Attempt, AttemptId, AttemptStage, Barrier, Bytes, EndReason, Ending, GpuUuid, Job, Millis,
+        Part, PartStatus, Progress, StopReason, TaskId, Timestamp, WorkerId,
     },
     state::{Command, Event, State},
 };
@@ -146,6 +146,7 @@ impl<'a> Simulation<'a> {
         self.schedule
             .gpu_starts
             .extend(with_gpus.map(|it| (self.view.now, id.task, it.slice.worker)));
+        let is_coordinated = attempt.is_some_and(|it| it.is_coordinated);
         let in_setup = parts.filter(|part| part.stage == AttemptStage::Setup);
         let in_setup = Vec::from_iter(in_setup.map(|part| part.slice.worker));
         let assigned: Vec<_> = assigned.map(|part| (part.slice.worker, part.slice.epoch)).collect();
@@ -154,7 +155,11 @@ impl<'a> Simulation<'a> {
             self.apply(Command::StartPart { attempt: id, worker, epoch });
         }
         for worker in in_setup {
-            self.apply(Command::SetStage { attempt: id, worker, stage: AttemptStage::Command });
+            let progress = Progress { barrier: Barrier::Ready, paused_for: Millis(0) };
+            self.apply(match is_coordinated {
+                true => Command::SetProgress { attempt: id, worker, progress },
+                false => Command::SetStage { attempt: id, worker, stage: AttemptStage::Command },
+            });
         }
         self.schedule_end(id);
     }

@@ -4,6 +4,7 @@
 
 mod backfill;
 mod caching;
+mod coordination;
 mod estimates;
 mod explaining;
 mod fair_share;

@@ -118,6 +118,13 @@ pub enum Command {
         worker: WorkerId,
         stage: AttemptStage,
     },
+    /// Records the progress of a running part of a coordinated attempt.
+    #[doc(hidden)]
+    SetProgress {
+        attempt: AttemptId,
+        worker: WorkerId,
+        progress: crate::model::Progress,
+    },
     /// Records that a worker has deleted the only copy of a finished attempt's files, to make room.
     #[doc(hidden)]
     RecordDeletion {
@@ -389,6 +396,9 @@ impl Command {
             Command::SubmitJobWithFiles { submission, .. } => {
                 spec_level(&submission.spec).max(REMOTE_LEVEL)
             }
+            Command::ChangeBlobs(BlobChange::CommitPart(_) | BlobChange::CommitGang(_)) => {
+                crate::level::COORDINATED_GANGS
+            }
             Command::SetCapabilities { .. }
             | Command::ChangeBlobs(_)
             | Command::ChangeSecrets(_)
@@ -402,6 +412,7 @@ impl Command {
             | Command::RecordSilence { .. } => WORKER_FAULTS_LEVEL,
             Command::ReleasePart { .. } => OVERLAP_LEVEL,
             Command::SetStage { .. } | Command::RecordDeletion { .. } => STAGES_LEVEL,
+            Command::SetProgress { .. } => crate::level::COORDINATED_GANGS,
             Command::SetReader { .. } => RESUME_AND_GRANTS,
             Command::RecordExpiry { .. } => EXPIRY_EVENTS,
             Command::CancelInStates { .. } => CANCEL_BY_STATE,
@@ -434,6 +445,7 @@ pub fn spec_level(spec: &JobSpec) -> u32 {
     let features = [
         (RULES, spec.preemptible),
         (GANGS, spec.launcher() != Launcher::Drigs),
+        (crate::level::COORDINATED_GANGS, spec.launcher() == Launcher::Command),
         (GANGS, spec.distribution.as_ref().is_some_and(|it| it.stall_after.is_some())),
         (CHECKPOINT_SIGNALS, spec.files.is_some()),
         (CHECKPOINT_SIGNALS, spec.checkpoint.as_ref().is_some_and(|it| it.notice.is_some())),

@@ -175,6 +175,7 @@ impl State {
             | Command::DropRunLease { .. }
             | Command::ReleasePart { .. }
             | Command::SetStage { .. }
+            | Command::SetProgress { .. }
             | Command::RecordWarning { .. }
             | Command::RecordSilence { .. }
             | Command::GiveUpAttempt { .. }

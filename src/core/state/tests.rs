@@ -3,6 +3,7 @@
 mod attempts;
 mod batch;
 mod cluster_events;
+mod common_start;
 mod conditions;
 mod datasets;
 mod dependencies;

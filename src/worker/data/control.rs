@@ -11,15 +11,24 @@ use serde::{Deserialize, Serialize};
 
 use super::attempt_dir::{AttemptDir, DataDir, Exit, Intent};
 use crate::system::clock::BootTime;
-use drigs_core::model::{AttemptId, Millis, Results};
+use drigs_core::model::{AttemptId, Millis, Progress, Results};
 
-/// A message to a shim. Each replaces the file that the agent could not write.
+/// A message to a shim. All but [`Gang`](Self::Gang) replace a file that the agent could not write.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToShim {
     Contact(BootTime),
     Renewal(BootTime),
     Stop(Intent),
     TimeLimit(Option<Millis>),
+    /// The agent repeats this message.
+    Gang(GangState),
+}
+
+/// The common start of a coordinated attempt, and the progress of all its nodes together.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct GangState {
+    pub started: BootTime,
+    pub progress: Progress,
 }
 
 /// What a shim tells the agent about its attempt, besides that the attempt's files have changed.
@@ -33,6 +42,8 @@ pub enum ToAgent {
     Warning(String),
     /// The latest values in the job's results file. The shim repeats this message.
     Results(Results),
+    /// The progress of this node of a coordinated attempt. The shim repeats this message.
+    Progress(Progress),
 }
 
 /// The socket in an attempt's directory on which its shim receives [`ToShim`] messages.

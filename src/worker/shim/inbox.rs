@@ -1,10 +1,13 @@
 //! What the agent has told a shim, through the attempt's files or, if it cannot write those, through [`control`] messages.
 
-use std::os::fd::{AsFd as _, BorrowedFd};
+use std::{
+    io,
+    os::fd::{AsFd as _, BorrowedFd},
+};
 
 use crate::data::attempt_dir::{AttemptDir, DataDir, Intent};
 use crate::data::contact::ContactTimes;
-use crate::data::control::{self, ToShim};
+use crate::data::control::{self, GangState, ToShim};
 use drigs_core::model::Millis;
 
 pub struct Inbox {
@@ -16,6 +19,7 @@ pub struct Inbox {
     intent: Option<Intent>,
     has_new_intent: bool,
     time_limit: Option<Option<Millis>>,
+    pub gang: Option<GangState>,
 }
 
 impl Inbox {
@@ -29,12 +33,16 @@ impl Inbox {
             intent: None,
             has_new_intent: false,
             time_limit: None,
+            gang: None,
         }
     }
 
-    /// Begins to accept messages. If the socket cannot be created, the files still work.
-    pub fn listen(&mut self) {
-        self.socket = control::ShimSocket::bind(&self.dir).ok();
+    /// Begins to accept messages, unless it already does.
+    pub fn listen(&mut self) -> io::Result<()> {
+        if self.socket.is_none() {
+            self.socket = Some(control::ShimSocket::bind(&self.dir)?);
+        }
+        Ok(())
     }
 
     pub fn close(&mut self) {
@@ -59,6 +67,7 @@ impl Inbox {
                     self.has_new_intent = true;
                 }
                 ToShim::TimeLimit(limit) => self.time_limit = Some(limit),
+                ToShim::Gang(gang) => self.gang = Some(gang),
             }
         }
         self.times

@@ -1,6 +1,7 @@
 //! A job's main processes: a single one, or one per rank. Only their exit statuses determine the job's result.
 
 use std::{
+    borrow::Cow,
     fs::File,
     io,
     os::fd::{AsFd as _, BorrowedFd},
@@ -13,6 +14,7 @@ use rustix::{
 };
 
 use super::exec::start_shell;
+use super::gate::{Gate, Waiter};
 use super::mask::Masker;
 use super::output::Output;
 use super::start::{self, Main, StartError, Stdio};
@@ -27,12 +29,13 @@ use crate::system::env::INTERACTIVE;
 use crate::system::pipe;
 use crate::system::process::Process;
 use crate::system::sys::{self, SingleThreaded, WaitStatus};
+use drigs_client::last_error::{self, Quote};
 use drigs_core::model::{Bytes, StdioFiles, Tail};
 
 #[derive(Debug, Default)]
 pub struct Members {
     all: Vec<Member>,
-    /// The exits of the main processes, in chronological order.
+    /// The exits of the main processes, in chronological order, except that those which blame a peer follow their likely causes.
     ends: Vec<End>,
     /// Whether the job has been sent a stop signal. A later exit may then be due to that signal and not to a failure of the job.
     pub signalled: bool,
@@ -45,6 +48,8 @@ pub struct Members {
 struct Member {
     rank: Option<u32>,
     main: Main,
+    /// Set until the common start of a coordinated attempt.
+    gate: Option<Gate>,
     output: Output,
     is_alive: bool,
 }
@@ -54,6 +59,7 @@ struct End {
     rank: Option<u32>,
     ended: Ended,
     signalled: bool,
+    blames_peer: bool,
 }
 
 /// Number of bytes at the end of a process's output that are searched for the cause of a failure, such as a Docker error or a
@@ -142,18 +148,32 @@ impl Members {
     }
 
     fn record(&mut self, rank: Option<u32>, ended: Ended) {
-        self.ends.push(End { rank, ended, signalled: self.signalled });
+        let member = self.all.iter().find(|it| rank.is_some() && it.rank == rank);
+        let error = member.filter(|_| ended != Ended::Exit(0)).and_then(Member::error);
+        let blames_peer = error.is_some_and(|it| it.blames_peer());
+        self.ends.push(End { rank, ended, signalled: self.signalled, blames_peer });
+        self.ends.sort_by_key(|end| (end.signalled, end.blames_peer));
     }
 
-    /// Returns a descriptor for each process that is in the job's setup. It becomes readable when that ends.
+    /// Returns descriptors that become readable when a process ends its setup, or waits at its gate.
     fn setup_ends(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
-        self.all.iter().filter_map(|member| member.main.setup_end())
+        let gates = self.all.iter().filter_map(|member| member.gate.as_ref()?.descriptor());
+        self.all.iter().filter_map(|member| member.main.setup_end()).chain(gates)
     }
 
-    /// Whether a process is still in the job's setup.
+    /// Whether a process is still in the job's setup, and not yet waiting at its gate.
     pub fn is_in_setup(&mut self) -> bool {
-        self.all.iter_mut().for_each(|member| member.main.check_setup());
-        self.setup_ends().next().is_some()
+        let mut any = false;
+        for Member { main, gate, .. } in &mut self.all {
+            main.check_setup();
+            any |= gate.as_mut().map_or(main.setup_end().is_some(), |gate| !gate.is_ready());
+        }
+        any
+    }
+
+    /// Removes the gates of the processes, for the caller to open or cancel them.
+    pub fn take_gates(&mut self) -> impl Iterator<Item = Gate> {
+        self.all.iter_mut().filter_map(|member| member.gate.take())
     }
 
     pub fn count_ended(&self) -> usize {
@@ -198,14 +218,20 @@ impl Members {
         outputs.filter_map(|text| symptom::find(&text)).min_by_key(|finding| finding.symptom)
     }
 
-    /// Returns the log tail of the process that determined the job's result.
+    /// Returns the log tail of the process that determined the job's result, or of the one whose error caused that.
     pub fn tail(&self, ended: &Ended) -> Option<Tail> {
-        let failed = self.ends.iter().find(|end| end.ended == *ended).and_then(|end| end.rank);
-        let member = self.all.iter().find(|member| member.rank == failed).or(self.all.first())?;
+        let failed = self.ends.iter().find(|end| end.ended == *ended);
+        let rank = failed.and_then(|end| end.rank);
+        // A rank that is slow to exit after its error gets the stop signal.
+        let has_raised =
+            |it: &&Member| it.error().is_some_and(|it| it.rank.is_some() && !it.blames_peer());
+        let may_have_cause = failed.is_some_and(|end| end.blames_peer || end.signalled);
+        let cause = self.all.iter().filter(|_| may_have_cause).find(has_raised);
+        let member = cause.or(self.all.iter().find(|it| it.rank == rank)).or(self.all.first())?;
         let (printed, length) = member.output.last_bytes(tail::SCAN_BYTES).ok()?;
-        match ended {
-            Ended::Exit(1..) => tail::extract_with_error(&printed, Bytes(length), member.rank),
-            _ => tail::extract(&printed, Bytes(length), member.rank),
+        match cause.is_some() || matches!(ended, Ended::Exit(1..)) {
+            true => tail::extract_with_error(&printed, Bytes(length), member.rank),
+            false => tail::extract(&printed, Bytes(length), member.rank),
         }
     }
 
@@ -289,20 +315,23 @@ impl Member {
             open_output_files(proof, dir, launch, stdio, &mut output)?;
         }
         may_start().then_some(()).ok_or_else(StartError::lease_expired)?;
-        let main = match (is_interactive, &launch.stdio) {
-            (true, _) => start_shell(proof, dir, launch, &stdout)?,
-            (false, Some(stdio)) => start_with_files(proof, launch, stdio, &stdout, &output)?,
-            (false, None) => {
-                start::start(proof, launch, &stdout, || start::make_checkpoint_dir(launch))?
-            }
+        let (gate, waiter) = launch.is_coordinated().then(Gate::new).transpose()?.unzip();
+        let main = match is_interactive {
+            true => start_shell(proof, dir, launch, &stdout, waiter.as_ref())?,
+            false => start_command(proof, launch, &stdout, &output, waiter.as_ref())?,
         };
-        Ok(Member { rank, main, output, is_alive: true })
+        Ok(Member { rank, main, gate, output, is_alive: true })
     }
 
     /// Returns Docker's own error if that is why `docker run` exited with `code`. Returns `None` if the exit code came from the
     /// job.
     fn docker_failure(&self, code: i32, launch: &Launch) -> Option<RunFailure> {
         launch.container.as_ref()?.failure(code, &self.recent_output().ok()?)
+    }
+
+    fn error(&self) -> Option<Quote> {
+        let (bytes, _) = self.output.last_bytes(tail::SCAN_BYTES).ok()?;
+        last_error::quote(&String::from_utf8_lossy(&bytes))
     }
 
     fn recent_output(&self) -> io::Result<String> {
@@ -337,29 +366,30 @@ fn open_output_files(
     Ok(())
 }
 
-/// Starts a main process of a job that redirects its standard streams. Its stdin is the user's input file or `/dev/null`, and its
-/// stdout and stderr go to the pipes that the supervising process reads.
-fn start_with_files(
+/// Starts a main process. Its stdin is the user's input file or `/dev/null`, and its stdout and stderr go to the pipes that the
+/// supervising process reads.
+fn start_command(
     proof: &SingleThreaded,
     launch: &Launch,
-    stdio: &JobStdio,
     stdout: &File,
     output: &Output,
+    waiter: Option<&Waiter>,
 ) -> Result<Main, StartError> {
-    let mut launch = launch.clone();
-    let stdin = match &stdio.files.stdin {
-        Some(path) => {
-            if let Some(container) = &launch.container {
-                container.add_run_flags(&mut launch.argv, vec![String::from("--interactive")]);
-            }
-            open_input(proof, stdio, path)?
-        }
+    let input = launch.stdio.as_ref().and_then(|it| Some((it, it.files.stdin.as_ref()?)));
+    let stdin = match input {
+        Some((stdio, path)) => open_input(proof, stdio, path)?,
         None => File::open("/dev/null")?,
     };
-    let stderr = pipe::open_writer(output.stderr_pipe())?;
-    let streams = [stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
+    let stderr = launch.stdio.as_ref().map(|_| pipe::open_writer(output.stderr_pipe()));
+    let stderr = stderr.transpose()?;
+    let streams = [stdin.as_fd(), stdout.as_fd(), stderr.as_ref().unwrap_or(stdout).as_fd()];
     let streams = Stdio { streams, is_terminal: false, shows_notices: true };
-    start::start_with(proof, &launch, &streams, || start::make_checkpoint_dir(&launch))
+    let container = launch.container.as_ref().filter(|_| input.is_some());
+    let mut launch = Cow::Borrowed(launch);
+    if let Some(container) = container {
+        container.add_run_flags(&mut launch.to_mut().argv, vec![String::from("--interactive")]);
+    }
+    start::start_gated(proof, &launch, &streams, waiter, || start::make_checkpoint_dir(&launch))
 }
 
 /// Whether `text` reports that `port` is in use. Conflicts on other ports are ordinary job failures.
@@ -376,6 +406,7 @@ mod tests {
             rank: Some(0),
             ended: ended.clone(),
             signalled: *signalled,
+            blames_peer: false,
         };
         Members { ends: ends.iter().map(end).collect(), ..Members::default() }.result()
     }

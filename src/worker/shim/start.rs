@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::apptainer::{self, Invocation};
 use super::setup::{SetupError, datasets, images, overlay::Mounter, shell, volumes};
-use super::{activate::activate, script::Script};
+use super::{activate::activate, gate::Waiter, script::Script};
 use crate::data::attempt_dir::{Ended, Exit, Launch, create_owned_dir};
 use crate::data::settings::apptainer::Image;
 use crate::data::settings::checkpoints::{self, Checkpoints};
@@ -124,6 +124,17 @@ pub fn start_with(
     stdio: &Stdio<'_>,
     pre_exec: impl FnOnce(),
 ) -> Result<Main, StartError> {
+    start_gated(proof, launch, stdio, None, pre_exec)
+}
+
+/// Like [`start_with`]. With a `waiter`, the process waits for its gate after the setup.
+pub(super) fn start_gated(
+    proof: &SingleThreaded,
+    launch: &Launch,
+    stdio: &Stdio<'_>,
+    waiter: Option<&Waiter>,
+    pre_exec: impl FnOnce(),
+) -> Result<Main, StartError> {
     // Reject an invalid command before forking.
     Program::new(launch)?;
     let (error_pipe, report) = io::pipe()?;
@@ -136,12 +147,13 @@ pub fn start_with(
     let (forked, is_inside) = fork(proof, &cgroups);
     match forked? {
         Fork::Child => {
+            let keep = [report.as_fd(), notices.as_fd()].into_iter().chain(waiter.map(AsFd::as_fd));
             let prepared = cgroups
                 .iter()
                 .filter(|cgroup| !is_inside || cgroup.directory().is_none())
                 .try_for_each(|cgroup| cgroup.enter().map_err(|error| (Step::Cgroup, error)))
                 .and_then(|()| prepare(launch, stdio).map_err(|it| (Step::Prepare, it)))
-                .and_then(|()| begin_setup(proof, launch, shim, [report.as_fd(), notices.as_fd()]))
+                .and_then(|()| begin_setup(proof, launch, shim, &Vec::from_iter(keep)))
                 .and_then(|provided| {
                     switch_user(launch.account.as_ref()).map_err(|error| (Step::User, error))?;
                     die_with_parent(shim).map(|()| provided).map_err(|error| (Step::Prepare, error))
@@ -149,7 +161,7 @@ pub fn start_with(
             if prepared.is_ok() {
                 pre_exec();
             }
-            become_job(launch, stdio, prepared, report, notices)
+            become_job(launch, stdio, prepared, waiter, report, notices)
         }
         Fork::Parent(pid) => {
             drop((report, notices));
@@ -445,7 +457,7 @@ fn begin_setup(
     proof: &SingleThreaded,
     launch: &Launch,
     shim: Pid,
-    keep: [BorrowedFd<'_>; 2],
+    keep: &[BorrowedFd<'_>],
 ) -> Result<Provided, StepError> {
     if let Some(dirs) = launch.dirs.as_ref().filter(|_| launch.container.is_some()) {
         volumes::check(proof, dirs).map_err(setup_error)?;
@@ -455,7 +467,7 @@ fn begin_setup(
         return Ok(Provided::default());
     };
     // `exec` may be hours away, so do now what it would do. Nothing in this process is dropped afterwards.
-    sys::close_from_all_but(3, &keep);
+    sys::close_from_all_but(3, keep);
     let renamed = rustix::thread::set_name(c"drigs-setup").map_err(io::Error::from);
     renamed.and_then(|()| die_with_parent(shim)).map_err(|error| (Step::Prepare, error))?;
     let account = dirs.account.as_ref();
@@ -485,6 +497,7 @@ fn become_job(
     launch: &Launch,
     stdio: &Stdio<'_>,
     prepared: Result<Provided, StepError>,
+    waiter: Option<&Waiter>,
     mut report: PipeWriter,
     mut notice_pipe: PipeWriter,
 ) -> ! {
@@ -495,6 +508,10 @@ fn become_job(
     // The text fits into `PIPE_BUF` bytes, so the write is atomic and does not block.
     let warning = String::from_iter(notices.join("; ").chars().take(Job::MAX_WARNING_CHARS));
     let _ = notice_pipe.write_all(warning.as_bytes());
+    if let Some((waiter, resolved)) = waiter.zip(resolved.as_ref().ok()) {
+        super::setup::pull_docker_image(resolved);
+        waiter.wait();
+    }
     let mut error = match resolved {
         Ok(resolved) if stdio.shows_notices => exec_with_notices(&resolved, &notices),
         Ok(resolved) => exec_with_notices(&resolved, &[]),

@@ -15,15 +15,19 @@ use rustix::process::Signal;
 
 use super::setup;
 use super::{
+    checkpoint_signal,
     exec::{ExecListener, StepListener},
+    gate::Gate,
     grace::Grace,
     hook,
     inbox::Inbox,
     lease::{Lease, lost_grace},
+    limits::{self, Limits, Reading},
     mask::Masker,
     members::Members,
     oom_kills::{OomKills, OwnLimit},
     output::CHECK_INTERVAL,
+    progress::ProgressSender,
     results::Follower,
     reuse::{ANNOUNCE_DELAY, Reuse},
     scratch, shutdown,
@@ -40,14 +44,14 @@ use crate::data::attempt_dir::{
 };
 use crate::data::control::{AGENT_SOCKET, ToAgent, notify_agent};
 use crate::data::secrets;
-use crate::data::settings::setup::{MAX_SETUP_TIME, SETUP_DONE};
+use crate::data::settings::setup::SETUP_DONE;
 use crate::data::symptom::{Finding, Symptom};
 use crate::system::cgroup::Group;
 use crate::system::clock::{BootTime, wall_clock};
 use crate::system::env::INTERACTIVE;
 use crate::system::sys::{self, SingleThreaded, Usage};
 use drigs_client::telemetry::print_stderr;
-use drigs_core::model::{EndReason, Millis, Timestamp, submit_context::Variables};
+use drigs_core::model::{Millis, Timestamp, submit_context::Variables};
 
 /// How long the other ranks may keep running after one rank fails. The first rank to exit may only have noticed a peer's crash,
 /// so this gives that peer time to exit with its own error.
@@ -100,8 +104,8 @@ pub struct Shim {
     /// The locks that keep the job's caches and temporary directories from being deleted.
     locks: Vec<File>,
     results: Follower,
-    /// How long the job's [setup] took, without pauses. `None` while it lasts.
-    setup_time: Option<Millis>,
+    limits: Limits,
+    progress: ProgressSender,
     /// How many of the job's main processes (one per rank) had exited at the last check. Used to notice new exits.
     exits_seen: usize,
     started: BootTime,
@@ -113,15 +117,11 @@ pub struct Shim {
     exit: Option<Exit>,
     stopped: Option<Stopped>,
     stopped_at: Option<Timestamp>,
-    timed_out: bool,
     lost_contact: bool,
     lease: Lease,
     /// Whether the job was paused at the last check.
     is_paused: bool,
     tracker: Tracker,
-    stalled: bool,
-    /// Whether the job has been sent the signal that asks it to save a checkpoint before its time limit.
-    notified: bool,
     escalation: Option<Escalation>,
     grace: Grace,
     /// A signalfd that is readable while a signal is pending.
@@ -151,6 +151,10 @@ impl Shim {
         let signals = sys::signal_fd()?;
         let steps = StepListener::bind(data, boot_id, &mut launch);
         let mut inbox = Inbox::new(data, dir, boot_id);
+        if launch.is_coordinated() {
+            // Only a message can start the command.
+            inbox.listen()?;
+        }
         let mut lease = Lease::begin(watchdog.clone(), &launch, inbox.contact(), started)?;
         // A hung disk can delay the start until the task runs elsewhere.
         let mut may_start = || {
@@ -170,7 +174,8 @@ impl Shim {
             tracker: Tracker::new(&launch, started),
             locks,
             results: Follower::new(masker),
-            setup_time: launch.setup.is_none().then_some(Millis(0)),
+            limits: Limits::new(limits::Settings::of(&launch), started),
+            progress: ProgressSender::default(),
             launch,
             members,
             unannounced: Some(record),
@@ -186,12 +191,9 @@ impl Shim {
             exit: None,
             stopped: None,
             stopped_at: None,
-            timed_out: false,
             lost_contact: false,
             lease,
             is_paused: false,
-            stalled: false,
-            notified: false,
             escalation: None,
             grace: Grace::default(),
             signals,
@@ -214,7 +216,7 @@ impl Shim {
             let has_children = self.reap();
             let now = BootTime::now();
             self.members.copy_output();
-            self.check_setup(now);
+            let is_ready = self.check_setup(now);
             if !has_children {
                 let deadline = self.shutdown_deadline();
                 if deadline.is_some() {
@@ -236,8 +238,12 @@ impl Shim {
                 self.track_processes(now);
                 self.exec.accept(proof, &self.dir, &self.launch, self.members.processes());
                 self.steps.accept(proof, &self.launch);
+                self.check_gang(now, is_ready);
                 self.check_limits(now);
                 self.send_results();
+            }
+            if self.escalation.is_some() {
+                self.members.take_gates().for_each(Gate::cancel);
             }
             self.oom_kills.forget_old(now);
             if self.escalate(now) == Some(StopStep::GiveUp) {
@@ -261,7 +267,8 @@ impl Shim {
             // Without the record, only the job's reported CPU time is too high.
             let _ = self.dir.write_prior_cpu_time(to_millis(reuse.prior_cpu));
         }
-        self.inbox.listen();
+        // Without the socket, the files still work.
+        let _ = self.inbox.listen();
         self.exec = ExecListener::bind(&self.dir);
         if self.exit.is_some() {
             self.exec.close();
@@ -351,7 +358,7 @@ impl Shim {
         exit.ended = ended;
         exit.ranks = self.members.rank_ends();
         exit.port_taken = exit.ended != Ended::Exit(0)
-            && exit.ran_for < RENDEZVOUS_WINDOW + self.setup_time.unwrap_or_default()
+            && exit.ran_for < RENDEZVOUS_WINDOW + self.limits.lead_time()
             && self
                 .launch
                 .env
@@ -453,6 +460,7 @@ impl Shim {
         // The processes below a wrapper may have outlived it by the whole grace period.
         if let Some(exit) = self.exit.as_mut().filter(|_| self.stopped.is_some()) {
             (exit.ended_at, exit.ran_for) = (wall_clock(), BootTime::now().since(self.started));
+            exit.grace_ended = self.grace.ended_after;
         }
         // A container that Docker could not remove stays with the watchdog, which kills it when this process exits.
         if tree == Tree::Empty || self.launch.container.is_none() {
@@ -610,68 +618,54 @@ impl Shim {
         );
     }
 
-    /// Starts the job's time limit when its setup has ended.
-    fn check_setup(&mut self, now: BootTime) {
-        if self.setup_time.is_none() && !self.members.is_in_setup() {
-            self.setup_time = Some(now.since(self.started + self.lease.paused_for));
-            self.locks.extend(scratch::hold(&self.data, &self.launch));
-            // Without the marker, the idle-GPU rule does not apply to the job.
-            let _ = create_private(&self.dir.path().join(SETUP_DONE));
+    fn reading(&self, now: BootTime) -> Reading {
+        let active_at = self.members.last_output_at().max(self.lease.resumed_at);
+        Reading { now, paused_for: self.lease.paused_for, active_at }
+    }
+
+    /// Returns whether the job's [setup] has ended. Unless the attempt is coordinated, that starts its clock.
+    fn check_setup(&mut self, now: BootTime) -> bool {
+        let is_ready = !self.members.is_in_setup();
+        if !self.launch.is_coordinated() && self.limits.advance(self.reading(now), is_ready, None) {
+            self.begin_command();
+        }
+        is_ready
+    }
+
+    /// Follows the other nodes of a coordinated attempt, and reports this node's progress.
+    fn check_gang(&mut self, now: BootTime, is_ready: bool) {
+        if !self.launch.is_coordinated() {
+            return;
+        }
+        let (reading, is_ready) = (self.reading(now), is_ready && self.escalation.is_none());
+        if self.limits.advance(reading, is_ready, self.inbox.gang) {
+            self.begin_command();
+        }
+        if let Some(progress) = self.limits.progress(reading) {
+            self.progress.send(&self.data, self.launch.attempt, progress, now);
         }
     }
 
-    /// Returns the time from which the job's limits count, or `None` during its setup.
-    fn limits_began(&self) -> Option<BootTime> {
-        Some(self.started + self.lease.paused_for + self.setup_time?)
+    fn begin_command(&mut self) {
+        self.locks.extend(scratch::hold(&self.data, &self.launch));
+        // Without the marker, the idle-GPU rule does not apply to the job.
+        let _ = create_private(&self.dir.path().join(SETUP_DONE));
+        self.members.take_gates().for_each(Gate::open);
     }
 
-    /// Stops the job if it reaches its time limit or prints nothing for too long. Each limit triggers at most once, and time for
-    /// which the job was frozen does not count.
+    /// Signals or stops the job for each of its [`Limits`] that it has reached.
     fn check_limits(&mut self, now: BootTime) {
-        if let Some(limit) = self.inbox.time_limit().filter(|it| *it != self.launch.time_limit) {
-            // `drigs update` has changed the limit. Re-arm the checkpoint signal, unless its new time has passed.
+        let reading = self.reading(now);
+        if let Some(limit) = self.inbox.time_limit() {
             self.launch.time_limit = limit;
-            let elapsed = now.since(self.limits_began().unwrap_or(now));
-            let notice = self.launch.checkpoints.as_ref().and_then(|it| it.notice);
-            self.notified &=
-                notice.is_none_or(|it| limit.is_some_and(|limit| elapsed + it.before >= limit));
+            self.limits.set_time_limit(reading, limit);
         }
-        if self.notice_at().is_some_and(|at| now >= at) {
-            self.notified = true;
-            self.request_checkpoint();
+        while let Some(due) = self.limits.take_due(reading, self.escalation.is_some()) {
+            match due.stop_cause() {
+                Some((cause, by)) => self.stop(cause, &by, Millis(0), self.launch.grace),
+                None => self.request_checkpoint(),
+            }
         }
-        if self.time_limit_at().is_some_and(|limit| now >= limit) {
-            self.timed_out = true;
-            let slow_setup =
-                format!("the job's setup took longer than the limit of {MAX_SETUP_TIME}");
-            let (cause, by) = match self.setup_time {
-                Some(_) => (StopCause::Timeout, "the time limit"),
-                None => (StopCause::Intent(EndReason::Timeout), slow_setup.as_str()),
-            };
-            self.stop(cause, by, Millis(0), self.launch.grace);
-        }
-        if let Some(length) = self.launch.stall_after
-            && self.stalled_at().is_some_and(|limit| now >= limit)
-        {
-            self.stalled = true;
-            let why = format!("nothing was printed for {length}");
-            self.stop(StopCause::Stall, &why, Millis(0), self.launch.grace);
-        }
-    }
-
-    fn time_limit_at(&self) -> Option<BootTime> {
-        let at = match self.limits_began() {
-            Some(began) => began + self.launch.time_limit?,
-            None => self.started + self.lease.paused_for + MAX_SETUP_TIME,
-        };
-        (!self.timed_out).then_some(at)
-    }
-
-    fn notice_at(&self) -> Option<BootTime> {
-        let notice = self.launch.checkpoints.as_ref()?.notice?;
-        let limit =
-            self.launch.time_limit.filter(|_| !self.notified && self.escalation.is_none())?;
-        Some(self.limits_began()? + Millis(limit.0.saturating_sub(notice.before.0)))
     }
 
     fn request_checkpoint(&self) {
@@ -679,24 +673,13 @@ impl Shim {
         if let Some(signal) = notice.and_then(|it| Signal::from_named_raw(it.signal)) {
             match self.launch.steps.as_ref().is_some_and(|steps| steps.signal_steps) {
                 true => self.steps.signal(signal),
-                false => tree::signal_handlers(signal),
+                false => checkpoint_signal::send(signal),
             }
         }
     }
 
     fn contact_lost_at(&self) -> Option<BootTime> {
         self.lease.deadline().filter(|_| !self.lost_contact)
-    }
-
-    fn stalled_at(&self) -> Option<BootTime> {
-        let length = self.launch.stall_after.filter(|_| !self.stalled)?;
-        Some(
-            self.members
-                .last_output_at()
-                .max(self.lease.resumed_at)
-                .max(self.started + self.setup_time?)
-                + length,
-        )
     }
 
     /// Stops the job as the agent has requested. Without a request,
@@ -746,6 +729,9 @@ impl Shim {
                 self.send_stop_signal(Signal::TERM);
             }
             StopStep::KillTree => {
+                let is_whole =
+                    self.escalation.as_ref().is_some_and(|it| it.grace == self.launch.grace);
+                let cuts_save = is_whole && !self.lost_contact && self.grace.is_in_use(&self.steps);
                 self.steps.stop(signal);
                 self.grace.kill();
                 // Docker may be unable to remove a paused container.
@@ -757,6 +743,9 @@ impl Shim {
                 self.launch.groups.iter().for_each(Group::kill);
                 tree::kill();
                 let _ = std::fs::remove_file(self.dir.stop_marker());
+                if cuts_save && self.stopped.is_some() {
+                    self.grace.record_end(self.launch.grace, &self.dir);
+                }
             }
             StopStep::GiveUp => {}
         }
@@ -777,8 +766,8 @@ impl Shim {
     /// Returns the time until the next deadline, capped at `max`.
     fn next_timeout(&self, max: Duration) -> Duration {
         let now = BootTime::now();
-        let limits =
-            [self.notice_at(), self.time_limit_at(), self.contact_lost_at(), self.stalled_at()];
+        let due = self.limits.next_due(self.reading(now), self.escalation.is_some());
+        let limits = [due, self.contact_lost_at()];
         let step = self.escalation.as_ref().map(Escalation::due);
         let limits = limits.into_iter().flatten().filter(|_| !self.is_paused);
         let next = limits.chain(step).chain(self.announce_at()).min();

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::data::{Answer, parameter};
 use super::storage::MINIMUM;
 use drigs_core::model::{
-    Assignment, Assignments, AttemptId, AttemptReport, EndReason, Ending, GpuHealth, Millis, Phase,
-    RenewalReport, Timestamp,
+    Assignment, Assignments, AttemptId, AttemptReport, Barrier, EndReason, Ending, GpuHealth,
+    Millis, Phase, Progress, RenewalReport, Timestamp,
 };
 use drigs_worker::agent::attempts::Attempts;
 use drigs_worker::agent::attempts::lifecycle::{
@@ -20,7 +20,7 @@ use drigs_worker::{
 };
 
 use super::failover::FailoverEvent;
-use super::machine::Process;
+use super::machine::{NEVER, Process};
 use super::messages::{Down, Stages, Up};
 use super::planted::Plant;
 use super::world::{MINUTE, SECOND, SimEvent, Time, World};
@@ -220,7 +220,12 @@ impl World {
             }
         }
         let in_setup = agent.attempts.select(|it| it.step() == Some(Step::Setup));
-        let stages = Stages { in_setup, releasable: agent.attempts.release(clocks), datasets };
+        for (attempt, _) in it.processes.iter().filter(|(_, it)| it.is_ready()) {
+            let ready = Progress { barrier: Barrier::Ready, paused_for: Millis(0) };
+            agent.attempts.set_progress(*attempt, ready);
+        }
+        let (progress, releasable) = (agent.attempts.progress(), agent.attempts.release(clocks));
+        let stages = Stages { in_setup, progress, releasable, datasets };
         let gpus = it.gpus.clone();
         let (machine, version) = (format!("machine-{number}"), it.disk.grant.version);
         let renewal = (!it.is_old).then_some(RenewalReport { machine, version });
@@ -306,6 +311,8 @@ impl World {
         let is_unassigned = |id: &AttemptId| orders.iter().all(|order| order.attempt != *id);
         let can_freeze = it.processes.iter().filter(|(_, process)| process.run_lease.is_some());
         let moved: Vec<_> = can_freeze.map(|(id, _)| *id).filter(is_unassigned).collect();
+        let started = orders.iter().filter(|it| it.common.is_some() && it.stop.is_none());
+        let started = Vec::from_iter(started.map(|it| it.attempt));
         agent.attempts.assign(orders, Now { wall: Timestamp(0), boot: BootTime(time) });
         agent.has_orders = true;
         for attempt in moved {
@@ -315,6 +322,7 @@ impl World {
                 self.stop(number, attempt, EndReason::NodeLost, Millis(0));
             }
         }
+        started.into_iter().for_each(|attempt| self.open_gate(number, attempt));
         if self.reconcile_worker(number) {
             self.report(number);
         }
@@ -484,7 +492,9 @@ impl World {
             self.cover("gang start");
         }
         let (plan, length) = self.plan_of(order);
-        let setup_ends_at = parameter(&order.spec, "SETUP_MS").map(|it| self.now + it);
+        let setup = parameter(&order.spec, "SETUP_MS").or(order.is_coordinated.then_some(0));
+        let setup_ends_at = setup.map(|it| self.now + it);
+        let held_command = order.is_coordinated.then_some(length);
         let process = Process {
             epoch: self.machines[number].epoch,
             slice: order.slice.clone(),
@@ -496,7 +506,8 @@ impl World {
             grace: order.spec.stop.grace,
             plan,
             setup_ends_at,
-            ends_at: setup_ends_at.unwrap_or(self.now) + length,
+            held_command,
+            ends_at: held_command.map_or(setup_ends_at.unwrap_or(self.now) + length, |_| NEVER),
             stopping: None,
         };
         self.launch(number, order.attempt, process);

@@ -73,6 +73,7 @@ impl World {
         for machine in &mut self.machines {
             machine.capabilities =
                 Capabilities::BLOBS | Capabilities::PROJECTS | Capabilities::PREPARATION;
+            machine.capabilities = machine.capabilities | Capabilities::GANGS;
             machine.disk.storage.foreign = self.rng.pick(&[0, 0, 200, 700]);
         }
         self.machines[0].gpus = (0..4).map(|index| gpu(0, index, RARE_MODEL)).collect();

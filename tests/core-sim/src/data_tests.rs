@@ -15,6 +15,7 @@ use super::sweep::{self, Coverage};
 use super::world::{HOUR, MINUTE, SECOND, SimEvent, Time, World};
 
 const REQUIRED_COVERAGE: &[&str] = &[
+    "common start",
     "dataset evicted",
     "download cancelled",
     "download failed",

@@ -116,6 +116,7 @@ impl World {
         let mut commands = reconcile::commands_for(state, worker, &attempts);
         stages.in_setup.retain(|_| !self.has(Plant::SetupsAreNotReported));
         commands.extend(reconcile::stage_commands(state, worker, &attempts, &stages.in_setup));
+        commands.extend(reconcile::progress_commands(state, worker, &stages.progress));
         commands.extend(reconcile::release_commands(state, worker, &stages.releasable));
         let preparer = &mut self.controllers[number].lead.as_mut().expect("it may act").preparer;
         preparer.add_successors(&mut commands);

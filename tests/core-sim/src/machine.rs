@@ -18,6 +18,9 @@ use super::planted::Plant;
 use super::rng::Rng;
 use super::world::{MINUTE, Partition, SECOND, SimEvent, Time, World};
 
+/// The end of a command that has not begun.
+pub const NEVER: Time = Time::MAX / 2;
+
 pub struct Machine {
     pub number: usize,
     pub cpus: MilliCpus,
@@ -68,6 +71,8 @@ pub struct Process {
     pub frozen_since: Option<Time>,
     /// When the setup ends, until it has.
     pub setup_ends_at: Option<Time>,
+    /// The run time of a coordinated attempt's command, until the common start.
+    pub held_command: Option<Time>,
     /// Start time of the command, by the machine's clock.
     pub started: u64,
     pub time_limit: Option<Millis>,
@@ -106,7 +111,12 @@ pub fn gpu(number: usize, index: u32, model: &str) -> Gpu {
 
 impl Process {
     pub fn step(&self) -> Step {
-        if self.setup_ends_at.is_some() { Step::Setup } else { Step::Command }
+        if self.setup_ends_at.or(self.held_command).is_some() { Step::Setup } else { Step::Command }
+    }
+
+    /// Whether the process waits only for the common start.
+    pub fn is_ready(&self) -> bool {
+        self.held_command.is_some() && self.setup_ends_at.is_none() && self.stopping.is_none()
     }
 }
 
@@ -259,6 +269,19 @@ impl World {
         self.schedule_process_check(number);
     }
 
+    /// Begins the command of a coordinated attempt.
+    pub fn open_gate(&mut self, number: usize, attempt: AttemptId) {
+        let (now, time) = (self.now, self.machines[number].time(self.now));
+        let process = self.machines[number].processes.get_mut(&attempt);
+        let Some(process) = process.filter(|it| it.is_ready() && it.frozen_since.is_none()) else {
+            return;
+        };
+        process.started = time;
+        process.ends_at = now + process.held_command.take().expect("it is ready");
+        self.observe_common_start(attempt);
+        self.tell_agent(number, attempt, Event::Reached(Step::Command));
+    }
+
     /// Records the end of an attempt that never started on this machine.
     pub fn record(&mut self, number: usize, attempt: AttemptId, epoch: Epoch, ending: Ending) {
         self.oracle.ended(attempt, number, Some(ending.clone()), EndKind::NeverStarted);
@@ -306,7 +329,8 @@ impl World {
             && process.setup_ends_at.take_if(|at| *at <= now).is_some()
         {
             process.started = time;
-            self.tell_agent(number, attempt, Event::Reached(Step::Command));
+            let step = process.step();
+            self.tell_agent(number, attempt, Event::Reached(step));
             self.report(number);
         }
         let process = self.machines[number].processes[&attempt].clone();

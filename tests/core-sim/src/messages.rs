@@ -1,6 +1,8 @@
 //! Messages between workers and controllers: those of `rpc::session` without the informational fields.
 
-use drigs_core::model::{Assignments, AttemptId, AttemptReport, Gpu, Millis, RenewalReport};
+use drigs_core::model::{
+    Assignments, AttemptId, AttemptReport, Gpu, Millis, Progress, RenewalReport,
+};
 use drigs_core::scheduler::handover::Datasets;
 use drigs_core::state::RegisterWorker;
 
@@ -23,6 +25,7 @@ pub enum Up {
 #[derive(Clone, Debug)]
 pub struct Stages {
     pub in_setup: Vec<AttemptId>,
+    pub progress: Vec<(AttemptId, Progress)>,
     pub releasable: Vec<(AttemptId, Millis)>,
     pub datasets: Datasets,
 }

@@ -577,6 +577,20 @@ impl World {
         self.check_capacity(number, process);
     }
 
+    /// Checks that no node of an attempt whose command begins is still downloading or in its setup.
+    pub fn observe_common_start(&mut self, attempt: AttemptId) {
+        self.cover("common start");
+        for part in self.oracle.truth.live_attempt(attempt).iter().flat_map(|it| &it.parts) {
+            let number = self.oracle.machine_of[&part.slice.worker];
+            let process = self.machines[number].processes.get(&attempt);
+            assert!(
+                self.oracle.ran.get(&(attempt, number)).is_some_and(|it| it.started)
+                    && process.is_none_or(|it| it.setup_ends_at.is_none()),
+                "{attempt} begins its command before machine {number} is ready"
+            );
+        }
+    }
+
     /// Asserts that an attempt that thaws has not been given up.
     pub fn observe_thaw(&mut self, number: usize, attempt: AttemptId) {
         self.cover("thaw");

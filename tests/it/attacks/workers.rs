@@ -270,6 +270,7 @@ fn report(number: u64, attempts: Vec<AttemptReport>) -> Report {
         slow_datasets: Vec::new(),
         complete_datasets: Vec::new(),
         in_setup: Vec::new(),
+        progress: Vec::new(),
         deleted: Vec::new(),
         expired: Vec::new(),
         outside_memory: Default::default(),

@@ -1,9 +1,9 @@
 //! Delta encoding of a worker's assignments: the list of attempts that the leader wants it to run. The list is sent often and
 //! changes little.
 //!
-//! Each assignment is sent in full once. Later messages carry only its attempt ID and the two things that can change: whether it
-//! must stop, and whether it is still queued on the worker. The encoder and decoder keep their state for one gRPC stream, so a new
-//! stream starts with full assignments again.
+//! Each assignment is sent in full once. Later messages carry only its attempt ID and what can change: whether it must stop,
+//! whether it is still queued on the worker, and the progress of its nodes. The encoder and decoder keep their state for one gRPC
+//! stream, so a new stream starts with full assignments again.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,8 +19,8 @@ use crate::rpc::{
     transport::MESSAGE_LIMIT,
 };
 use drigs_core::model::{
-    Assignment, AssignmentStamp, Assignments, AttemptId, Collect as _, JobId, JobSpec, Master,
-    Millis, Sweep, UserName,
+    Assignment, AssignmentStamp, Assignments, AttemptId, Collect as _, CommonProgress, JobId,
+    JobSpec, Master, Millis, Sweep, UserName,
 };
 
 /// Maximum size of an encoded spec in bytes, which leaves room for the rest of its message.
@@ -94,6 +94,7 @@ impl Encoder {
                 stop: order.stop.to_proto(),
                 prefetched: order.prefetched,
                 body,
+                common: order.common.to_proto(),
             });
             self.sent.insert(order.attempt, Cached { order, spec });
         }
@@ -184,6 +185,7 @@ fn body(order: &Assignment, spec: u64) -> proto::OrderBody {
     }
 }
 
+message!(CommonProgress <=> CommonProgress { progress, elapsed: elapsed_ms });
 message!(Master <=> Master in "order.master." { address, port });
 
 impl Decoder {
@@ -254,6 +256,7 @@ impl Decoder {
         };
         cached.order.stop = stop;
         cached.order.prefetched = wire.prefetched;
+        cached.order.common = Wire::from_proto(wire.common, "order.common")?;
         Ok(cached)
     }
 
@@ -277,6 +280,7 @@ impl Decoder {
             node_list: Wire::from_proto(body.node_list, "order.node_list")?,
             read_ahead: Wire::from_proto(body.read_ahead, "order.read_ahead")?,
             is_coordinated: body.is_coordinated,
+            common: None,
         };
         Ok(Cached { order, spec: body.spec })
     }

@@ -67,6 +67,7 @@ oneof!(Command <=> command::Kind {
     GiveUpAttempt { attempt, worker },
     ReleasePart { attempt, worker, epoch },
     SetStage { attempt, worker, stage },
+    SetProgress { attempt, worker, progress },
     RecordExpiry { attempt, worker },
     RecordDeletion { attempt, worker },
     DropRunLease { attempt, worker },

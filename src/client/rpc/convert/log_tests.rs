@@ -37,7 +37,7 @@ fn every_command_has_a_sample() {
     let mut kinds = named;
     kinds.sort_unstable();
     kinds.dedup();
-    assert_eq!(kinds.len(), 55, "a new command needs a sample, and a golden file");
+    assert_eq!(kinds.len(), 56, "a new command needs a sample, and a golden file");
 }
 
 /// Also brings every field of a job spec into the recorded logs of `tests/releases`.
@@ -136,6 +136,7 @@ fn name_of(command: &Command) -> &'static str {
         Command::ReconnectWorker { .. } => "reconnect_worker",
         Command::ReleasePart { .. } => "release_part",
         Command::SetStage { .. } => "set_stage",
+        Command::SetProgress { .. } => "set_progress",
         Command::RecordExpiry { .. } => "record_expiry",
         Command::RecordDeletion { .. } => "record_deletion",
         Command::DropRunLease { .. } => "drop_run_lease",

@@ -4,9 +4,9 @@ use super::checks::{has_text, is_set, valid_weight};
 use super::wire::{Malformed, Wire, invalid};
 use crate::rpc::proto::{self, rule_change::Kind};
 use drigs_core::model::{
-    AttemptId, AttemptStage, EndReason, Ending, Gpu, GpuGrant, GpuHealth, Grant, JobId, Placement,
-    PlacementRule, Queue, Reservation, Role, RuleChange, Rules, Slice, StateSet, StopReason, Tail,
-    TaskId, TaskState, TokenChange, TokenHash, UserName, UserRule,
+    AttemptId, AttemptStage, Barrier, EndReason, Ending, Gpu, GpuGrant, GpuHealth, Grant, JobId,
+    Placement, PlacementRule, Progress, Queue, Reservation, Role, RuleChange, Rules, Slice,
+    StateSet, StopReason, Tail, TaskId, TaskState, TokenChange, TokenHash, UserName, UserRule,
 };
 use drigs_core::state::Target;
 
@@ -59,6 +59,7 @@ message!(GpuGrant <=> GpuGrant { gpu, share: share_bytes });
 
 message!(Ending <=> Ending in "ending." {
     reason, exit_code, signal, message, blameless, tail, metrics, results, is_final, cuda_code, lacks_room,
+    blames_peer, failed_before_stop,
     at: at_ms,
     ran_for: ran_for_ms,
 });
@@ -83,6 +84,8 @@ enumeration!(EndReason {
     DiskFull,
 });
 enumeration!(AttemptStage { Setup, Command, Upload });
+enumeration!(Barrier { Ready, Silent, Stalled });
+message!(Progress <=> NodeProgress { barrier, paused_for: paused_for_ms });
 enumeration!(StopReason { User, Preempted, Requeue, GangFailed });
 
 message!(Gpu <=> Gpu in "gpu." {

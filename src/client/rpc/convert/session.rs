@@ -11,8 +11,8 @@ use crate::rpc::{
 };
 use drigs_core::model::{
     AttemptId, AttemptReport, Bytes, Ending, ForeignProgram, Gpu, GpuHealth, GpuUsage, HostPaths,
-    HostStatus, MilliCpus, Millis, MissingPaths, Phase, Problem, Removal, Results, TokenHash,
-    UserName, VramGuard,
+    HostStatus, MilliCpus, Millis, MissingPaths, Phase, Problem, Progress, Removal, Results,
+    TokenHash, UserName, VramGuard,
 };
 use drigs_core::state::RegisterWorker;
 
@@ -33,6 +33,7 @@ message!(PathReport <=> PathReport { id, missing, has_account });
 message!(MissingPaths <=> MissingPaths { directory, environments, dataset_paths, cached_datasets });
 message!((AttemptId, String) <=> AttemptWarning { attempt, text });
 message!((AttemptId, Millis) <=> Releasable { attempt, since_exit_ms });
+message!((AttemptId, Progress) <=> AttemptProgress { attempt, progress });
 message!((AttemptId, Bytes) <=> ExcessMemory { attempt, size_bytes });
 message!((AttemptId, Results) <=> AttemptResults { attempt, results });
 message!(Hello <=> Hello in "hello." {
@@ -43,7 +44,7 @@ message!(Hello <=> Hello in "hello." {
 });
 message!(Report <=> Report {
     number, attempts, settled, leaving, confinement, renewal, metrics, unpausable, warnings, without_room,
-    releasable, slow_datasets, complete_datasets, in_setup, deleted, expired, excess_memory,
+    releasable, slow_datasets, complete_datasets, in_setup, deleted, expired, excess_memory, progress,
     outside_memory: outside_memory_bytes,
     activities where bounded_activities,
     problems where bounded_problems,

@@ -107,6 +107,7 @@ fn wire_bytes_are_stable() {
         slow_datasets: Vec::new(),
         complete_datasets: Vec::new(),
         in_setup: Vec::new(),
+        progress: Vec::new(),
         deleted: Vec::new(),
         expired: Vec::new(),
         outside_memory: Default::default(),

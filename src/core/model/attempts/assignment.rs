@@ -6,8 +6,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    AllocatedNode, AttemptId, Ending, Epoch, IdleGpuRule, InputTree, JobSpec, LostAfter, Millis,
-    RenewalGrant, Slice, StopReason, UserName,
+    AllocatedNode, AttemptId, CommonProgress, Ending, Epoch, IdleGpuRule, InputTree, JobSpec,
+    LostAfter, Millis, RenewalGrant, Slice, StopReason, UserName,
 };
 
 /// A worker's desired state: all attempts that the leader has assigned to it. Attempts that are queued on the worker (prefetched)
@@ -70,6 +70,9 @@ pub struct Assignment {
     /// See [`Attempt::is_coordinated`](crate::model::Attempt::is_coordinated).
     #[doc(hidden)]
     pub is_coordinated: bool,
+    /// Set from the common start of a coordinated attempt on. Until then, its command must wait.
+    #[doc(hidden)]
+    pub common: Option<CommonProgress>,
 }
 
 /// The rendezvous address at which rank 0 listens for the other ranks.

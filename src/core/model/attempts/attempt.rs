@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, fmt, str::FromStr};
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    AttemptStage, Bytes, Deadline, JobId, JobSpec, Metrics, Millis, ParseIdError, Results, Slice,
-    Timestamp, WorkerId, is_default,
+    AttemptStage, Bytes, Deadline, JobId, JobSpec, Metrics, Millis, ParseIdError, Progress,
+    Results, Slice, Timestamp, WorkerId, is_default,
 };
 
 /// The status and retry counters of a task that has been assigned to a worker at least once. Before that, a task has no record of
@@ -88,6 +88,10 @@ pub struct Attempt {
     #[serde(default, skip_serializing_if = "is_default")]
     #[doc(hidden)]
     pub is_coordinated: bool,
+    /// When the last node of a coordinated attempt became ready, and so all began their commands.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[doc(hidden)]
+    pub common_start: Option<Timestamp>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,6 +114,10 @@ pub struct Part {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[doc(hidden)]
     pub setup_ended_at: Option<Timestamp>,
+    /// Set once the part of a coordinated attempt is ready to start. It stays in its setup until all are.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[doc(hidden)]
+    pub progress: Option<Progress>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -151,6 +159,14 @@ pub struct Ending {
     #[serde(default, skip_serializing_if = "is_default")]
     #[doc(hidden)]
     pub lacks_room: bool,
+    /// The program's error on this node usually only follows a failure on another, as a closed connection does.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[doc(hidden)]
+    pub blames_peer: bool,
+    /// This node was stopped because of such an error on another, but its program had already printed the error in the message.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[doc(hidden)]
+    pub failed_before_stop: bool,
     /// The package that caused this start failure, because it cannot use the worker's driver or GPUs. The state machine moves it
     /// to the job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -271,6 +287,9 @@ impl Attempt {
     /// Whether no part is known to have begun its command.
     #[doc(hidden)]
     pub fn is_before_command(&self) -> bool {
+        if self.is_coordinated {
+            return self.common_start.is_none();
+        }
         let is_before =
             |it: &Part| it.status == PartStatus::Assigned || it.stage == AttemptStage::Setup;
         self.started_at.is_none() || self.parts.iter().all(is_before)
@@ -279,6 +298,9 @@ impl Attempt {
     /// Returns the time from which the time limit counts, unless a part is still in its setup.
     #[doc(hidden)]
     pub fn command_start(&self) -> Option<Timestamp> {
+        if self.is_coordinated {
+            return self.common_start;
+        }
         let started_at = self.started_at.filter(|_| self.stage() != Some(AttemptStage::Setup))?;
         Some(self.parts.iter().filter_map(|it| it.setup_ended_at).fold(started_at, Ord::max))
     }
@@ -354,6 +376,9 @@ const DISPLAY_TEXTS: [(&str, &str); 6] = [
 ];
 
 impl Ending {
+    /// The start of the clause in which a worker says that a program with a handler for the stop signal needed more time.
+    #[doc(hidden)]
+    pub const GRACE_ENDED: &str = "the job was killed when its grace period";
     /// The start of the clause in which a worker says where it keeps the attempt's files.
     #[doc(hidden)]
     pub const FILES_REMAIN: &str = "the job's files remain on worker";
@@ -371,6 +396,8 @@ impl Ending {
             metrics: None,
             is_final: false,
             lacks_room: false,
+            blames_peer: false,
+            failed_before_stop: false,
             cuda_code: None,
             results: None,
         }

@@ -5,6 +5,7 @@ pub(super) mod assignment;
 pub(super) mod attempt;
 pub(super) mod explanation;
 pub(super) mod failover;
+pub(super) mod progress;
 pub(super) mod quick_failures;
 pub(super) mod refusal;
 pub(super) mod results;

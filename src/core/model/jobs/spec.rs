@@ -229,6 +229,9 @@ named_enum! {
         Drigs = "drigs",
         /// PyTorch's `torchrun` is started once on each node, and starts that node's ranks.
         Torchrun = "torchrun",
+        /// The job's command is started once on each node, and starts that node's ranks. It gets the variables from which `torchrun`
+        /// takes its defaults.
+        Command = "command",
     }
 }
 
@@ -478,8 +481,13 @@ impl JobSpec {
     /// Returns the features that a worker must support to run the job.
     pub fn required_capabilities(&self) -> Capabilities {
         let sweep = self.sweep.as_ref().map_or(Capabilities::NONE, |_| Capabilities::JOB_UPDATES);
+        let launcher = match self.launcher() {
+            Launcher::Drigs | Launcher::Torchrun => Capabilities::NONE,
+            Launcher::Command => Capabilities::GANGS,
+        };
         self.remote.as_deref().map_or(Capabilities::NONE, Remote::required_capabilities)
             | sweep
+            | launcher
             | self.batch().required_capabilities()
             | self.project.as_deref().map_or(Capabilities::NONE, Project::required_capabilities)
     }
@@ -496,6 +504,13 @@ impl JobSpec {
         self.required_capabilities()
             | when(self.sweep.as_deref().is_some_and(has_placeholder), Capabilities::EXACT_RESULTS)
             | when(has_path, Capabilities::APPTAINER)
+    }
+
+    /// Whether the job can go wrong on several nodes unless its attempts are [coordinated](crate::model::Attempt::is_coordinated).
+    pub(crate) fn needs_coordination(&self) -> bool {
+        self.remote().checkpoint_sync
+            || self.checkpoint.as_ref().is_some_and(|it| it.notice.is_some())
+            || self.distribution.as_ref().is_some_and(|it| it.stall_after.is_some())
     }
 
     /// Returns the paths that may have a sweep's placeholders: those of the artifacts, the checkpoints and the standard streams.
@@ -537,7 +552,7 @@ impl JobSpec {
         }
     }
 
-    /// Returns which program starts the job's ranks: DRIGS itself or `torchrun`.
+    /// Returns which program starts the job's ranks.
     pub fn launcher(&self) -> Launcher {
         self.distribution.as_ref().map(|it| it.launcher).unwrap_or_default()
     }

@@ -75,7 +75,18 @@ impl Active<'_> {
             };
         }
         lines.push(line);
+        lines.extend(self.describe_late_nodes(id, attempt));
         lines
+    }
+
+    /// Names the workers for which the other nodes of an attempt wait.
+    fn describe_late_nodes(&self, id: AttemptId, attempt: &Attempt) -> Option<String> {
+        let late = Vec::from_iter(attempt.late_parts().map(|part| &part.slice.worker));
+        let is_awaited = attempt.parts.iter().any(|part| part.progress.is_some());
+        (is_awaited && attempt.stop.is_none() && !late.is_empty()).then(|| {
+            let names = names(self.state, late.into_iter());
+            format!("{id} waits for {names}; its command starts when all its nodes are ready")
+        })
     }
 
     /// If the worker is unreachable, describes the attempt on it and when the attempt will be marked lost.

@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeSet, iter, sync::Arc};
 
-use crate::level::EXIT_IMPLIES_START;
 use crate::level::{
     ATTEMPTS_FROM_ONE, BLAME_LEVEL, EXACT_RESULTS_LEVEL, FAILURE_RESET, GANGS, GPU_FAULT_LIMIT,
     LENDING_LEVEL, LOG_TAILS, MACHINE_FAULT_FIRST, OOM_CAUSES, OVERLAP_LEVEL, PROJECTS_LEVEL,
     RULES, SHARED_CLUSTER_LEVEL, STAGES_LEVEL, USABLE_GPUS_LEVEL, WAITING_LEVEL, WORKER_TIMES,
 };
+use crate::level::{COORDINATED_GANGS, EXIT_IMPLIES_START};
 use crate::model::{
     Attempt, AttemptId, AttemptStage, Batch, Collect as _, EndReason, Ending, Epoch, GpuFaults,
     Job, JobId, Millis, Part, PartStatus, Placement, Results, Retry, RetryCause, Slice, StopReason,
@@ -54,6 +54,8 @@ impl State {
         let number = task.attempts.max(skipped) + 1;
         let mut job = job.clone();
         self.charge_wait(&job, &task, &slices);
+        let is_coordinated = self.can_coordinate(&slices);
+        let stage = if is_coordinated { AttemptStage::Setup } else { AttemptStage::Command };
         let attempt = Attempt {
             number,
             placed_at: self.now(),
@@ -65,8 +67,9 @@ impl State {
                     slice: slice.clone(),
                     status: PartStatus::Assigned,
                     released_at: None,
-                    stage: AttemptStage::default(),
+                    stage,
                     setup_ended_at: None,
+                    progress: None,
                 })
                 .collect(),
             stop: None,
@@ -75,7 +78,8 @@ impl State {
             reinstated: false,
             sleeps: false,
             lender: lender.filter(|_| self.counters.feature_level >= LENDING_LEVEL),
-            is_coordinated: self.can_coordinate(&slices),
+            is_coordinated,
+            common_start: None,
         };
         job.queued.remove(id.index);
         job.highest_attempt = job.highest_attempt.max(number);
@@ -377,6 +381,8 @@ impl State {
             results,
             cuda_code: None,
             lacks_room: ending.lacks_room && level >= WAITING_LEVEL,
+            blames_peer: ending.blames_peer && level >= COORDINATED_GANGS,
+            failed_before_stop: ending.failed_before_stop && level >= COORDINATED_GANGS,
             ..ending
         };
         let failed = !has_command_succeeded(&ending, level);
@@ -409,9 +415,13 @@ impl State {
             .then(|| self.charge_phases(id.task.job, attempt, worker, (start, at), metrics.setup));
         self.record_metrics(id, attempt, worker, metrics, phases.unwrap_or_default());
         if attempt.parts.iter().any(Part::is_live) {
-            self.put_task(id.task, task);
             // A job with steps has its only command on the first node. Its other nodes run until they are stopped.
-            if failed || self.batch_of(id).steps.is_some() {
+            let stops_others = failed || self.batch_of(id).steps.is_some();
+            if !stops_others {
+                attempt.start_if_ready(self.now());
+            }
+            self.put_task(id.task, task);
+            if stops_others {
                 self.stop_attempt(id.task, StopReason::GangFailed, events);
             }
             return;
@@ -454,6 +464,7 @@ impl State {
     /// Finishes or requeues a task after its attempt has ended on all workers.
     fn close_attempt(&mut self, id: AttemptId, attempt: Attempt, events: &mut Vec<Event>) {
         let level = self.counters.feature_level;
+        self.delete_parts(id);
         let mut ending = attempt_outcome(&attempt, self.batch_of(id).steps.is_some(), level);
         let succeeded = ending.reason == EndReason::Success;
         if let Some(refusal) = self.deciding_refusal(&attempt).filter(|_| !succeeded) {
@@ -618,14 +629,15 @@ fn has_command_succeeded(ending: &Ending, level: u32) -> bool {
 /// Combines the results of an attempt's nodes into one outcome.
 ///
 /// If several nodes failed, returns the failure that most likely caused the others. Exit code 1 is the least likely cause, because
-/// a process also exits with 1 when one of its peers dies.
+/// a process also exits with 1 when one of its peers dies. An error that [says so](Ending::blames_peer) is less likely still.
 ///
 /// A job with [steps](crate::model::Steps) runs its command only on the first node, and succeeds if that command does.
 fn attempt_outcome(attempt: &Attempt, has_steps: bool, level: u32) -> Ending {
     let rank = |ending: &&Ending| match ending.reason {
-        EndReason::Success => 4,
-        EndReason::Exit if lacks_results(ending, level) => 3,
-        EndReason::GangFailed => 2,
+        EndReason::Success => 5,
+        EndReason::Exit if lacks_results(ending, level) => 4,
+        EndReason::GangFailed => 3,
+        EndReason::Exit if ending.blames_peer => 2,
         EndReason::Exit if level >= GANGS && ending.exit_code == Some(1) => 1,
         // Other ranks often abort before the failure of a machine is reported.
         EndReason::NodeLost | EndReason::GpuFault | EndReason::SupervisorLost
@@ -645,8 +657,33 @@ fn attempt_outcome(attempt: &Attempt, has_steps: bool, level: u32) -> Ending {
         tail: None,
         results: None,
         at: last_end.unwrap_or(root_cause.at),
+        message: outcome_message(attempt, root_cause, level),
+        blames_peer: false,
+        failed_before_stop: false,
         ..root_cause.clone()
     }
+}
+
+/// Returns the message of an attempt whose outcome is that of the node with `ending`. Another node may have the error that caused it,
+/// or a save that was cut short.
+fn outcome_message(attempt: &Attempt, ending: &Ending, level: u32) -> Option<String> {
+    let endings = attempt.parts.iter().filter_map(Part::ending);
+    let causes = endings.clone().filter(|it| it.failed_before_stop && ending.blames_peer);
+    let message = causes.min_by_key(|it| it.at).unwrap_or(ending).message.clone();
+    let mut outcome = Ending { message, ..Ending::new(ending.reason, ending.at) };
+    let cut_short = |it: &Ending| {
+        let mut clauses = it.message.as_deref()?.split("; ");
+        clauses.find(|it| it.starts_with(Ending::GRACE_ENDED)).map(str::to_owned)
+    };
+    // After a failure, the other nodes usually wait for the failed one until they are killed.
+    let mut stopped = endings.filter(|it| it.reason == ending.reason);
+    if level >= COORDINATED_GANGS
+        && cut_short(&outcome).is_none()
+        && let Some(clause) = stopped.find_map(cut_short)
+    {
+        outcome.append_message(&clause);
+    }
+    outcome.message
 }
 
 /// Decides whether a task runs again after an attempt has ended, and updates its failure and preemption counts. Returns the

@@ -7,6 +7,7 @@ mod datasets;
 mod failover;
 mod files;
 mod findings;
+mod gang_uploads;
 mod generation;
 mod gpu_faults;
 mod jobs;
@@ -101,6 +102,9 @@ impl State {
                 self.release_part(attempt, worker, epoch)
             }
             Command::SetStage { attempt, worker, stage } => self.set_stage(attempt, worker, stage),
+            Command::SetProgress { attempt, worker, progress } => {
+                self.set_progress(attempt, worker, progress)
+            }
             Command::RecordExpiry { .. } => Ok(Vec::new()),
             Command::RecordDeletion { attempt, worker } => self.record_deletion(attempt, worker),
             Command::UpdateGpus { worker, epoch, gpus } => self.update_gpus(worker, epoch, gpus),

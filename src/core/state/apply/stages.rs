@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use crate::level::{COORDINATED_GANGS, WAITING_LEVEL};
 use crate::model::{
-    Attempt, AttemptId, AttemptStage, Capabilities, Job, JobId, PartStatus, Slice, StopReason,
-    TaskStatus, WorkerId,
+    Attempt, AttemptId, AttemptStage, Capabilities, Job, JobId, Part, PartStatus, Progress, Slice,
+    StopReason, TaskStatus, WorkerId,
 };
 use crate::state::{Outcome, Rejection, State};
 
@@ -27,15 +27,37 @@ impl State {
         worker: WorkerId,
         stage: AttemptStage,
     ) -> Outcome {
+        let now = self.now();
+        self.change_running_part(id, worker, |part| {
+            if std::mem::replace(&mut part.stage, stage) == AttemptStage::Setup {
+                part.setup_ended_at = (stage != AttemptStage::Setup).then_some(now);
+            }
+        })
+    }
+
+    pub(super) fn set_progress(
+        &mut self,
+        id: AttemptId,
+        worker: WorkerId,
+        progress: Progress,
+    ) -> Outcome {
+        self.live_attempt(id).filter(|it| it.is_coordinated).ok_or(Rejection::StaleAttempt(id))?;
+        self.change_running_part(id, worker, |part| part.progress = Some(progress))
+    }
+
+    fn change_running_part(
+        &mut self,
+        id: AttemptId,
+        worker: WorkerId,
+        change: impl FnOnce(&mut Part),
+    ) -> Outcome {
         self.live_attempt(id).ok_or(Rejection::StaleAttempt(id))?;
         let mut task = self.tasks.get(&id.task).expect("a live attempt has a row").clone();
         let TaskStatus::Active(attempt) = &mut task.status else { unreachable!("checked above") };
         let part = attempt.parts.iter_mut().find(|it| it.slice.worker == worker);
         let part = part.filter(|it| it.status == PartStatus::Running);
-        let part = part.ok_or(Rejection::NoSuchPart(id, worker))?;
-        if std::mem::replace(&mut part.stage, stage) == AttemptStage::Setup {
-            part.setup_ended_at = (stage != AttemptStage::Setup).then_some(self.now());
-        }
+        change(part.ok_or(Rejection::NoSuchPart(id, worker))?);
+        attempt.start_if_ready(self.now());
         self.put_task(id.task, task);
         Ok(Vec::new())
     }

@@ -98,6 +98,7 @@ fn correct_task(task: &mut Task, correct: Correct<'_>) {
 
 fn correct_attempt(attempt: &mut Attempt, correct: Correct<'_>) {
     attempt.started_at.iter_mut().chain([&mut attempt.placed_at]).for_each(correct);
+    attempt.common_start.iter_mut().for_each(correct);
     for part in &mut attempt.parts {
         part.released_at.iter_mut().chain(&mut part.setup_ended_at).for_each(correct);
         if let PartStatus::Ended(ending) = &mut part.status {

@@ -120,6 +120,12 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
             let attempt = words.parse();
             Command::SetStage { attempt, worker: part(&mut words, state, attempt).0, stage }
         }
+        "reach" => {
+            let barrier = crate::model::Barrier::from_name(words.next()).expect("a barrier");
+            let progress = crate::model::Progress { barrier, paused_for: words.millis() };
+            let attempt = words.parse();
+            Command::SetProgress { attempt, worker: part(&mut words, state, attempt).0, progress }
+        }
         "deleted" => {
             let attempt = words.parse();
             Command::RecordDeletion { attempt, worker: part(&mut words, state, attempt).0 }
@@ -304,6 +310,7 @@ fn worker(words: &mut Words, state: &State) -> Command {
             "docker" => drop(registration.backends.insert(Backend::Docker)),
             "capable" => registration.capabilities = Capabilities::ALL,
             "prepares" => registration.capabilities = Capabilities::ALL | Capabilities::PREPARATION,
+            "gangs" => registration.capabilities = Capabilities::ALL | Capabilities::GANGS,
             "ephemeral" => registration.ephemeral = true,
             // Rows of a lower triangular matrix, such as `NV2/SYS,PIX`.
             "topology" => {
@@ -411,6 +418,7 @@ fn job_option(spec: &mut JobSpec, word: &str, words: &mut Words) {
             spec.files = Some(Box::new(Files::new(vec![0; words.bytes().0 as usize].into())))
         }
         "files" => spec.remote_mut().files = Some(words.tree()),
+        "synced" => spec.remote_mut().checkpoint_sync = true,
         "artifacts" => spec.remote_mut().artifacts.push(String::from("out")),
         "input" => {
             let (job, task) = (words.parse(), words.take("task").then(|| words.parse()));
@@ -717,8 +725,10 @@ fn target(words: &mut Words) -> Target {
     }
 }
 
-/// Parses `gc EPOCH`, `expire JOB`, `delete JOB KIND|all`, or `KIND ATTEMPT NAME SIZE [on WORKER] [epoch N] [seq N] [gc EPOCH]`.
+/// Parses `gc EPOCH`, `expire JOB`, `delete JOB KIND|all`, or `[part|gang] KIND ATTEMPT NAME SIZE [and NAME SIZE]... [on WORKER]
+/// [epoch N] [seq N] [gc EPOCH]`.
 fn blob_change(words: &mut Words, state: &State) -> BlobChange {
+    let (is_part, is_gang) = (words.take("part"), words.take("gang"));
     let kind = match words.next() {
         "gc" => return BlobChange::AdvanceGcEpoch { from: words.parse() },
         "expire" => return BlobChange::Expire { job: words.parse() },
@@ -731,19 +741,20 @@ fn blob_change(words: &mut Words, state: &State) -> BlobChange {
         kind => BlobKind::from_name(kind).expect("a kind of blob"),
     };
     let (attempt, tree) = (words.parse(), words.tree());
+    let others = std::iter::from_fn(|| words.take("and").then(|| words.tree()));
+    let trees = (0..).zip([tree].into_iter().chain(others));
+    let trees = trees.map(|(node, tree)| crate::model::NodeTree { node, tree }).collect();
     let (worker, epoch) = part(words, state, attempt);
     let sequence = if words.take("seq") { words.parse() } else { 0 };
     let gc_epoch = if words.take("gc") { words.parse() } else { state.counters.gc_epoch };
-    BlobChange::Commit(BlobCommit {
-        attempt,
-        worker,
-        epoch,
-        kind,
-        tree,
-        sequence,
-        complete: false,
-        gc_epoch,
-    })
+    if is_gang {
+        use crate::model::GangCommit;
+        let commit = GangCommit { attempt, worker, epoch, kind, trees, sequence, gc_epoch };
+        return BlobChange::CommitGang(commit);
+    }
+    let commit =
+        BlobCommit { attempt, worker, epoch, kind, tree, sequence, complete: false, gc_epoch };
+    if is_part { BlobChange::CommitPart(commit) } else { BlobChange::Commit(commit) }
 }
 
 /// Parses `key NEW [OLD]`, `put USER NAME KEY` or `delete USER NAME`.

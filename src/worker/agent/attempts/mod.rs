@@ -15,7 +15,7 @@ use crate::data::attempt_dir::{Held, Launch};
 use crate::system::process::Process;
 use drigs_core::model::{
     Assignment, AttemptId, AttemptReport, Bytes, Ending, Epoch, GpuUuid, MilliCpus, Millis, Phase,
-    Sort as _,
+    Progress, Sort as _,
 };
 
 /// Maximum number of attempts that upload after they have released the same GPU. The next one keeps it until one of them ends.
@@ -44,6 +44,7 @@ struct Entry {
     nonce: String,
     shim: Option<Process>,
     unpausable: bool,
+    progress: Option<Progress>,
     /// How the attempt differs from the submission.
     warning: Option<String>,
     /// The time limit that the worker last wrote to the attempt's directory. The outer `None` means that the value is unknown, as
@@ -346,6 +347,34 @@ impl Attempts {
 
     pub fn set_shim(&mut self, attempt: AttemptId, shim: Process) {
         self.entries.entry(attempt).and_modify(|entry| entry.shim = Some(shim));
+    }
+
+    /// Records the progress of a coordinated attempt, and requests a report if it has changed.
+    pub fn set_progress(&mut self, attempt: AttemptId, progress: Progress) {
+        if let Some(entry) = self.entries.get_mut(&attempt) {
+            self.needs_report |= entry.progress.replace(progress) != Some(progress);
+        }
+    }
+
+    /// Returns the value of [`Report::progress`](drigs_client::rpc::session::Report::progress).
+    pub fn progress(&self) -> Vec<(AttemptId, Progress)> {
+        let running = self.entries.iter().filter(|(_, it)| it.is_reported());
+        let running = running.filter(|(_, it)| matches!(it.stage, Stage::Executing { .. }));
+        running.filter_map(|(id, it)| Some((*id, it.progress?))).collect()
+    }
+
+    /// Describes what the attempts are doing before or after their command, unless they only wait for their other nodes.
+    pub fn activities(&self, transferred: &dyn Fn(AttemptId) -> Bytes) -> Vec<(AttemptId, String)> {
+        let describe = |id, entry: &Entry| {
+            let doing = match &entry.stage {
+                Stage::Downloading => "downloading its data",
+                Stage::Uploading { .. } => "uploading its results",
+                stage if stage.step()? != Step::Setup || entry.progress.is_some() => return None,
+                _ => return Some(String::from("setting up the job's environment or datasets")),
+            };
+            Some(format!("{doing} ({} so far)", transferred(id)))
+        };
+        self.entries.iter().filter_map(|(id, it)| Some((*id, describe(*id, it)?))).collect()
     }
 
     pub fn set_unpausable(&mut self, attempt: AttemptId) {

@@ -12,7 +12,8 @@ use crate::{data::attempt_dir::DataDir, system::account::Account};
 use drigs_core::model::{Assignment, Collect as _, UserName, submit_context};
 
 /// Returns the attempt's directories and setup, and adds their variables and mounts to `work`. `owners` has the accounts of the
-/// users whose commands fill the job's datasets. A job `in_apptainer` always has a setup, in which it gets its image.
+/// users whose commands fill the job's datasets. A job `in_apptainer` always has a setup, in which it gets its image. So does
+/// a coordinated attempt, which ends it by waiting for its other nodes.
 pub fn plan(
     data: &DataDir,
     assignment: &Assignment,
@@ -64,7 +65,12 @@ pub fn plan(
         work.variables.insert(used.variable(), seen);
         local.push(LocalDataset::new(data, dataset, owners.get(&dataset.id.owner).cloned()));
     }
-    let setup = (project.needs_setup() || in_apptainer).then(|| Setup {
+    let is_coordinated = assignment.is_coordinated;
+    let pulled =
+        spec.container.as_ref().filter(|_| is_coordinated && in_container && !in_apptainer);
+    let setup = (project.needs_setup() || in_apptainer || is_coordinated).then(|| Setup {
+        is_coordinated,
+        docker_image: pulled.map(|it| (it.image.clone(), it.pull)),
         datasets: local,
         cuda: None,
         gpu_models: Vec::new(),

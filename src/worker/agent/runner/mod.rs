@@ -2,6 +2,7 @@
 //! to the controllers.
 
 pub mod cleanup;
+mod gangs;
 mod peers;
 mod removals;
 mod setup;
@@ -188,6 +189,7 @@ impl Runner {
     }
 
     pub fn assign(&mut self, assignments: Vec<Assignment>) {
+        gangs::publish(&assignments, self.dir());
         self.attempts.assign(assignments, now());
     }
 
@@ -237,6 +239,10 @@ impl Runner {
         let snapshot = self.offered_gpus();
         let attempts: Vec<_> = self.attempts.reports().collect();
         let results = self.results.take_updates(&|id| attempts.iter().any(|it| it.attempt == id));
+        for (attempt, text) in self.metrics.take_warnings() {
+            self.attempts.add_warning(attempt, &text);
+            self.append_notice(attempt, &text);
+        }
         let waits = self.transfers.room.current();
         waits.iter().for_each(|(attempt, reason)| self.attempts.add_warning(*attempt, reason));
         let problems = self
@@ -244,11 +250,10 @@ impl Runner {
             .problems()
             .chain(self.pressure.problems())
             .chain(self.removals.problem());
-        let activities = self.attempts.live().filter_map(|(id, _)| Some((id, self.activity(id)?)));
         let (slow_datasets, memory) = (self.transfers.fills.slow(), self.pressure.measured());
         Report {
             number,
-            activities: activities.collect(),
+            activities: self.attempts.activities(&|id| self.transfers.transferred(id)),
             releasable: self.attempts.release(now()),
             complete_datasets: slow_datasets
                 .first()
@@ -256,6 +261,7 @@ impl Runner {
                 .unwrap_or_default(),
             slow_datasets,
             in_setup: self.in_setup(),
+            progress: self.attempts.progress(),
             deleted: self.cleaner.deletions(Loss::Evicted),
             expired: self.cleaner.deletions(Loss::Expired),
             outside_memory: memory.outside,
@@ -277,17 +283,6 @@ impl Runner {
             metrics: self.metrics.take_updates(),
             results,
         }
-    }
-
-    /// Describes what an attempt is doing before or after its command.
-    fn activity(&self, attempt: AttemptId) -> Option<String> {
-        let doing = match self.attempts.stage(attempt) {
-            Stage::Downloading => "downloading its data",
-            Stage::Uploading { .. } => "uploading its results",
-            stage if stage.step()? != Step::Setup => return None,
-            _ => return Some(String::from("setting up the job's environment or datasets")),
-        };
-        Some(format!("{doing} ({} so far)", self.transfers.transferred(attempt)))
     }
 
     pub fn in_setup(&self) -> Vec<AttemptId> {
@@ -455,6 +450,9 @@ impl Runner {
             }
             Event::Warning { attempt, text } => self.attempts.add_warning(attempt, &text),
             Event::Results { attempt, results } => return self.results.record(attempt, results),
+            Event::Progress { attempt, progress } => {
+                return self.attempts.set_progress(attempt, progress);
+            }
             Event::ShimLost { attempt } => {
                 warn!(%attempt, "the attempt's supervising process (shim) was killed; killing the job's remaining processes")
             }
@@ -687,6 +685,7 @@ impl Runner {
         }
         self.attempts.set_launch(&launch);
         self.metrics.insert(&launch);
+        self.attempts.assignment(attempt).inspect(|it| self.metrics.check_launchers(it));
         self.transfers.watch(attempt, has_results, locks);
         Ok((launch, job_secrets))
     }

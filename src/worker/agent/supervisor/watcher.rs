@@ -24,7 +24,7 @@ use crate::data::control::{self, ToAgent};
 use crate::data::secrets::SecretEnv;
 use crate::system::{clock::wall_clock, process::Process};
 use drigs_client::spawn_blocking;
-use drigs_core::model::{AttemptId, Collect as _, Results};
+use drigs_core::model::{AttemptId, Collect as _, Progress, Results};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of requests to start an attempt that the launcher has not answered yet. With more, the socket buffers could fill
@@ -73,6 +73,11 @@ pub enum Event {
     Results {
         attempt: AttemptId,
         results: Results,
+    },
+    /// The progress of this node of a coordinated attempt.
+    Progress {
+        attempt: AttemptId,
+        progress: Progress,
     },
 }
 
@@ -323,6 +328,9 @@ impl Watcher {
                 (Some(ToAgent::Warning(text)), _) => self.emit(Event::Warning { attempt, text }),
                 (Some(ToAgent::Results(results)), _) => {
                     self.emit(Event::Results { attempt, results })
+                }
+                (Some(ToAgent::Progress(progress)), _) => {
+                    self.emit(Event::Progress { attempt, progress })
                 }
                 (Some(ToAgent::Unpausable) | None, _) => {}
             }

@@ -230,6 +230,9 @@ pub struct Exit {
     /// The limit on processes and threads, if the job failed after it was refused one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub process_limit: Option<u64>,
+    /// The job's grace period, if that ended while a program was handling the stop signal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grace_ended: Option<Millis>,
     /// The likely cause of the failure, if a known error message was found in the job's output.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub finding: Option<Finding>,
@@ -345,6 +348,11 @@ impl Launch {
         self.steps.as_ref().is_some_and(|steps| steps.is_standby)
     }
 
+    /// Whether the attempt's nodes share one start and one clock.
+    pub(crate) fn is_coordinated(&self) -> bool {
+        self.setup.as_ref().is_some_and(|it| it.is_coordinated)
+    }
+
     /// Returns the Apptainer container in which the command runs.
     pub(crate) fn instance(&self) -> Option<(&apptainer::Settings, &apptainer::Instance)> {
         self.apptainer.as_deref().and_then(|it| Some((it, it.instance.as_ref()?)))
@@ -384,6 +392,7 @@ impl Exit {
             oom_killed: false,
             oom_by_others: false,
             process_limit: None,
+            grace_ended: None,
             finding: None,
             epilog: None,
             tail: None,
@@ -455,11 +464,18 @@ impl Exit {
             Ended::SupervisorLost => Some("the process that supervised the job was killed".into()),
             Ended::Rebooted => Some("the machine was restarted".into()),
         };
+        if let Some(length) = self.grace_ended {
+            outcome.append_message(&Exit::describe_grace_end(length));
+        }
         if let Some(error) = &self.epilog {
             let before = outcome.message.map(|message| format!("{message}; ")).unwrap_or_default();
             outcome.message = Some(format!("{before}{error}"));
         }
         outcome
+    }
+
+    pub(crate) fn describe_grace_end(length: Millis) -> String {
+        format!("{} of {length} ended (if it was still saving, raise --grace)", Ending::GRACE_ENDED)
     }
 
     fn explanation(&self) -> Option<String> {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::system::account::Account;
-use drigs_core::model::{CudaVersion, Dataset, Environment, GitState, Gpu, Millis};
+use drigs_core::model::{CudaVersion, Dataset, Environment, GitState, Gpu, Millis, Pull};
 
 /// The subdirectory of an attempt's directory that holds its environment. It is deleted when the attempt is archived.
 pub const ENV_DIR: &str = "env";
@@ -54,6 +54,12 @@ pub struct Setup {
     /// The CUDA version of the worker's driver, also for a job without GPUs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub driver: Option<CudaVersion>,
+    /// Whether the command waits for the attempt's other nodes after the setup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_coordinated: bool,
+    /// The image to pull before that wait.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub docker_image: Option<(String, Pull)>,
 }
 
 /// What the CUDA packages of an environment must be able to use.

@@ -16,6 +16,7 @@ use super::{
     session::{Session, detach},
 };
 use crate::data::attempt_dir::{AttemptDir, Launch};
+use crate::shim::gate::Waiter;
 use crate::shim::start::{self, Main, StartError};
 use crate::system::docker::stdio_flags;
 use crate::system::sys::{self, SingleThreaded};
@@ -26,12 +27,13 @@ use drigs_client::telemetry::print_stderr;
 pub const ATTACH_SOCKET: &str = "attach.sock";
 
 /// Forks the main process of a `drigs shell` job. Only that process's own errors go to the log file `output`; the terminal's
-/// contents are not logged.
+/// contents are not logged. With a `waiter`, the client is accepted after the common start.
 pub fn start_shell(
     proof: &SingleThreaded,
     dir: &AttemptDir,
     launch: &Launch,
     output: &File,
+    waiter: Option<&Waiter>,
 ) -> Result<Main, StartError> {
     // A job with several ranks has one terminal, on its first rank. The others only hold their resources.
     let is_first = launch.portion.is_none_or(|portion| portion.node == 0)
@@ -39,6 +41,7 @@ pub fn start_shell(
     let listener =
         is_first.then(|| UnixListener::bind(dir.path().join(ATTACH_SOCKET))).transpose()?;
     start::fork_helper(proof, || {
+        waiter.inspect(|it| it.wait());
         sys::duplicate_onto(output.as_fd(), 2)?;
         let socket = detach(listener.as_ref().map_or(output.as_fd(), |it| it.as_fd()))?;
         let mut session = Session::new(None, vec![launch.stop_signal, Signal::TERM.as_raw()])?;

@@ -15,6 +15,7 @@ pub mod volumes;
 use std::{
     fs::{self, File},
     io,
+    process::{Command, Stdio},
 };
 
 pub use self::command::SetupError;
@@ -25,7 +26,7 @@ use self::{
 use crate::data::attempt_dir::{AttemptDir, Launch, allow_traversal, create_owned_dir};
 use crate::data::settings::setup::{JobDirs, SETUP_DONE, Setup};
 use crate::data::{cache, results, spare_venvs};
-use drigs_core::model::submit_context::Variables;
+use drigs_core::model::{Pull, submit_context::Variables};
 
 /// The file in [`Setup::dir`] with the outcome of the build, for the attempt's other processes.
 const OUTCOME: &str = "outcome.json";
@@ -66,6 +67,29 @@ pub fn open(dir: &AttemptDir, launch: &Launch) -> io::Result<Vec<File>> {
         }
     }
     Ok(locks)
+}
+
+/// Pulls the Docker image of a coordinated attempt, so that `docker run` need not do so after the common start. If that fails,
+/// `docker run` tries again and reports the error.
+pub fn pull_docker_image(launch: &Launch) {
+    let image = launch.setup.as_ref().and_then(|it| it.docker_image.as_ref());
+    let Some((container, (image, pull))) = launch.container.as_ref().zip(image) else { return };
+    let docker = |args: &[&str]| {
+        let mut command = Command::new(&container.client[0]);
+        command.args(&container.client[1..]).args(args).arg(image).env_clear().envs(&launch.env);
+        command.stdin(Stdio::null());
+        command
+    };
+    let is_needed = match pull {
+        Pull::Always => true,
+        Pull::Missing => {
+            !docker(&["image", "inspect"]).output().is_ok_and(|it| it.status.success())
+        }
+        Pull::Never => false,
+    };
+    if is_needed {
+        let _ = docker(&["pull"]).stdout(io::stderr()).status();
+    }
 }
 
 /// Removes what the setup has added outside the environment of an attempt that has ended.

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use uuid::Uuid;
 
-use super::specs::{container_spec, full_spec, more_vram, torchrun, with_files, with_notice};
+use super::specs::{container_spec, full_spec, more_vram, with_files, with_launcher, with_notice};
 use drigs_core::model::revocations::{Revocation, Revocations};
 use drigs_core::model::{
-    AttemptId, AttemptStage, Backend, BlobChange, BlobCommit, BlobHash, BlobKind, Bytes,
+    AttemptId, AttemptStage, Backend, Barrier, BlobChange, BlobCommit, BlobHash, BlobKind, Bytes,
     Capabilities, ComputeCapability, EndReason, Ending, Epoch, Gpu, GpuGrant, GpuHealth, GpuUuid,
-    Grant, IdempotencyKey, Input, JobId, JobSpec, Layout, MilliCpus, Millis, Placement, Policy,
-    Queue, QueueName, Remote, Reservation, Role, RuleChange, SecretChange, SecretId, Service,
-    Setting, Slice, Tail, TaskId, Timestamp, TokenChange, TokenHash, TreeRef, UserName, UserRule,
-    WorkerId, WorkerName,
+    Grant, IdempotencyKey, Input, JobId, JobSpec, Launcher, Layout, MilliCpus, Millis, Placement,
+    Policy, Progress, Queue, QueueName, Remote, Reservation, Role, RuleChange, SecretChange,
+    SecretId, Service, Setting, Slice, Tail, TaskId, Timestamp, TokenChange, TokenHash, TreeRef,
+    UserName, UserRule, WorkerId, WorkerName,
 };
 use drigs_core::state::{Command, RegisterWorker, SubmitJob, Target};
 
@@ -25,7 +25,8 @@ pub(super) fn samples() -> Vec<(&'static str, Command)> {
     let mut samples = vec![
         ("submit_job", submission(full_spec())),
         ("submit_job_minimal", submission(JobSpec::default())),
-        ("submit_job_torchrun", submission(torchrun())),
+        ("submit_job_torchrun", submission(with_launcher(Launcher::Torchrun))),
+        ("submit_job_launcher", submission(with_launcher(Launcher::Command))),
         ("submit_job_more_vram", submission(JobSpec { retry: more_vram(), ..JobSpec::default() })),
         ("submit_job_with_notice", submission(with_notice())),
         ("submit_job_with_files", submission(with_files())),
@@ -105,6 +106,10 @@ pub(super) fn samples() -> Vec<(&'static str, Command)> {
         ("give_up_attempt", Command::GiveUpAttempt { attempt, worker }),
         ("release_part", Command::ReleasePart { attempt, worker, epoch }),
         ("set_stage", Command::SetStage { attempt, worker, stage: AttemptStage::Setup }),
+        ("set_progress", {
+            let progress = Progress { barrier: Barrier::Silent, paused_for: Millis(7000) };
+            Command::SetProgress { attempt, worker, progress }
+        }),
         (
             "keyed",
             Command::Keyed {
@@ -209,6 +214,14 @@ fn remote_samples(
             "change_rules_failover",
             Command::ChangeRules(RuleChange::Set(Setting::Failover { timeout: Some(Millis(9)) })),
         ),
+        ("change_blobs_part", Command::ChangeBlobs(BlobChange::CommitPart(commit.clone()))),
+        ("change_blobs_gang", {
+            use drigs_core::model::{GangCommit, NodeTree};
+            let BlobCommit { attempt, worker, epoch, kind, tree, sequence, gc_epoch, .. } = commit;
+            let trees = vec![NodeTree { node: 1, tree }];
+            let commit = GangCommit { attempt, worker, epoch, kind, trees, sequence, gc_epoch };
+            Command::ChangeBlobs(BlobChange::CommitGang(commit))
+        }),
         ("change_blobs_commit", Command::ChangeBlobs(BlobChange::Commit(commit))),
         ("change_blobs_delete", Command::ChangeBlobs(BlobChange::Delete { job, kind: Some(kind) })),
         ("change_blobs_expire", Command::ChangeBlobs(BlobChange::Expire { job })),
@@ -669,6 +682,8 @@ fn outcome() -> Ending {
         ran_for: None,
         is_final: false,
         lacks_room: false,
+        blames_peer: false,
+        failed_before_stop: false,
         cuda_code: None,
         metrics: None,
         results: None,
