@@ -332,7 +332,11 @@ pub(crate) async fn failure_excerpt(
         return Ok(None);
     };
     let outcomes = attempt.parts.iter().filter_map(Part::ending);
-    let mut causes = outcomes.filter(|it| it.reason == ending.reason);
+    let is_quoted = |it: &&Ending| {
+        it.message.as_ref().zip(ending.message.as_ref()).is_some_and(|it| it.1.starts_with(it.0))
+    };
+    let quoted = outcomes.clone().filter(is_quoted);
+    let mut causes = quoted.chain(outcomes.filter(|it| it.reason == ending.reason));
     let lines = match causes.find_map(|it| it.tail.as_deref()) {
         // The start error is already part of the explanation.
         _ if ending.reason == EndReason::StartFailed => Vec::new(),

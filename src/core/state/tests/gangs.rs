@@ -2,7 +2,10 @@
 
 use expect_test::expect;
 
-use crate::state::testing::{World, check};
+use crate::level::COORDINATED_GANGS;
+use crate::model::{EndReason, Ending, Timestamp};
+use crate::state::testing::{World, check, parse_command};
+use crate::state::{Command, Event};
 
 const THREE: &str = "worker a cpus 4 gpus 4xA100:80G
     worker b cpus 4 gpus 4xA100:80G
@@ -324,6 +327,47 @@ fn a_gang_reports_its_root_cause() {
     };
     assert_eq!(outcome("level 3"), "1.0.1 ended: EXIT 1");
     assert_eq!(outcome("level 4"), "1.0.1 ended: SIGNAL 9");
+}
+
+#[test]
+fn the_message_comes_from_the_node_with_the_cause() {
+    let message = |level: u32, endings: [Ending; 3]| {
+        let mut world = World::default();
+        format!("level {level}\n{THREE}").lines().for_each(|line| _ = world.run(line.trim()));
+        let mut events = Vec::new();
+        for (worker, given) in ["a", "b", "c"].into_iter().zip(endings) {
+            world.run("+1s");
+            let mut command = parse_command(&format!("end 1.0.1 on {worker} ok"), &world.state);
+            let Command::EndPart { ending, .. } = &mut command else { unreachable!() };
+            *ending = given;
+            events = world.apply(command).unwrap();
+        }
+        let ended = events.into_iter().find_map(|it| match it {
+            Event::AttemptEnded(_, ending) => Some((ending.reason, ending.message?)),
+            _ => None,
+        });
+        ended.unwrap()
+    };
+    let with = |reason, text: &str| Ending {
+        exit_code: Some(1),
+        message: Some(text.to_owned()),
+        ..Ending::new(reason, Timestamp(0))
+    };
+    let (exit, timeout) = (EndReason::Exit, EndReason::Timeout);
+    let victim = || Ending { blames_peer: true, ..with(exit, "closed") };
+    let stopped = || with(EndReason::GangFailed, Ending::GRACE_ENDED);
+    let late = || Ending { failed_before_stop: true, ..with(EndReason::GangFailed, "cause") };
+    let cut_short = format!("limit; {}", Ending::GRACE_ENDED);
+    for (endings, reason, before, after) in [
+        ([victim(), stopped(), with(exit, "cause")], exit, "closed", "cause"),
+        ([victim(), stopped(), late()], exit, "closed", "cause"),
+        ([victim(), stopped(), victim()], exit, "closed", "closed"),
+        ([victim(), late(), with(exit, "own")], exit, "closed", "own"),
+        (["limit", "limit", &cut_short].map(|it| with(timeout, it)), timeout, "limit", &cut_short),
+    ] {
+        assert_eq!(message(COORDINATED_GANGS - 1, endings.clone()), (reason, before.to_owned()));
+        assert_eq!(message(COORDINATED_GANGS, endings), (reason, after.to_owned()));
+    }
 }
 
 #[test]

@@ -19,16 +19,14 @@ pub fn extract(printed: &[u8], length: Bytes, rank: Option<u32>) -> Option<Tail>
 }
 
 /// Like [`extract`], for a program that has failed. If later output, such as a launcher's report, has pushed the program's error
-/// out of the last lines, they start with that error.
+/// out of the last lines, they start with that error. They also say if an exception among them was handled.
 pub fn extract_with_error(printed: &[u8], length: Bytes, rank: Option<u32>) -> Option<Tail> {
     let mut tail = extract(printed, length, rank)?;
     let text = String::from_utf8_lossy(printed);
-    let error =
-        last_error::find(&text).filter(|it| last_error::find(&tail.text).as_ref() != Some(it));
-    if let Some(error) = error.filter(|_| !tail.is_whole()) {
+    let error = last_error::quote(&text);
+    if !tail.is_whole() && error != last_error::quote(&tail.text) {
         // One more character tells the leader that the error is cut.
-        let error = String::from_iter(error.chars().take(last_error::MAX_CHARS + 1));
-        let start = format!("{error}\n{GAP}\n");
+        let start = error.map_or(format!("{GAP}\n"), |it| it.to_header(last_error::MAX_CHARS + 1));
         tail.text = format!("{start}{}", last_lines(&text, Tail::MAX_LEN - start.len()));
     }
     Some(tail)
@@ -109,6 +107,21 @@ mod tests {
         let plain = "a report\n".repeat(1000);
         let (printed, length) = (plain.as_bytes(), Bytes(9000));
         assert_eq!(extract_with_error(printed, length, None), extract(printed, length, None));
+    }
+
+    #[test]
+    fn the_last_lines_have_the_same_error_as_the_output() {
+        let kept = |printed: String| {
+            let length = Bytes(printed.len() as u64);
+            last_error::quote(&extract_with_error(printed.as_bytes(), length, None).unwrap().text)
+        };
+        let ranks = format!(
+            "[rank1]: KeyError: 3\n{}[rank0]: RuntimeError: Connection closed by peer\n",
+            "[rank0]:     step()\n".repeat(200)
+        );
+        let first = last_error::Quote { text: "KeyError: 3".into(), rank: Some(1) };
+        assert_eq!(kept(ranks), Some(first));
+        assert_eq!(kept(format!("KeyError: 3\n{}\n", "\r50%|#####     |".repeat(300))), None);
     }
 
     #[test]
