@@ -29,9 +29,7 @@ threading.Timer(0.2, print, ["ready"]).start()
 time.sleep(600)'"""
 
 
-class StopSignal(ClusterTest):
-    options = {"controllers": 1, "run_as": "daemon"}
-
+class StopTest(ClusterTest):
     def cancel(self, scripts, *flags):
         shutil.copy(Path(__file__).with_name("stopped_program.py"), self.cluster.cwd)
         flags = ["-c", "0.01", "--grace", "1h", "--files", "stopped_program.py", *flags]
@@ -46,6 +44,10 @@ class StopSignal(ClusterTest):
     def check(self, scripts, expected="saved 1\n"):
         for script, job in self.cancel(scripts).items():
             self.assertIn(expected, self.cluster.drigs("logs", job).stdout.replace("..", ""), script)
+
+
+class StopSignal(StopTest):
+    options = {"controllers": 1, "run_as": "daemon"}
 
     def test_a_trainer_keeps_its_helpers(self):
         """https://github.com/KempnerInstitute/KempnerForge/issues/177, https://github.com/allenai/olmoearth_pretrain/pull/604."""
@@ -87,3 +89,39 @@ class StopSignal(ClusterTest):
             job = self.cluster.submit("--checkpoint-sync", "--", "sh", "-c", script)
             self.cluster.wait_for_state(job, "FAILED")
             self.assertEqual(len(self.cluster.drigs("cp", "--checkpoint", f"{job}:last.pkl", "-").stdout), 2 << 20)
+
+
+class WithoutTracing(StopTest):
+    """The worker lacks CAP_SYS_PTRACE, as in a container with default rights."""
+
+    options = {"controllers": 1, "workers": 0, "run_as": "daemon"}
+
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        worker = cls.cluster.add_worker(start=False)
+        worker.program, worker.args = "setpriv", ["--bounding-set=-sys_ptrace", worker.program, *worker.args]
+        worker.start()
+        cls.cluster.wait_for_worker(worker)
+
+    def test_a_trainer_keeps_its_helpers(self):
+        self.check(f"{RUN} train {it}" for it in HELPERS)
+
+    def test_the_signal_arrives_once_whatever_a_trap_does(self):
+        # A signal for the whole process group reaches the loaders too.
+        scripts = [*(it for it in SCRIPTS if "kill 0" not in it), "{} 2>&1 | tee log", f"{RUN} spawn {{}}"]
+        self.check(it.format(f"{RUN} train fork") for it in scripts)
+        self.check([f"trap : TERM; {RUN} train fork; :"], "cannot trace `bash`")
+
+    def test_processes_that_cannot_be_inspected(self):
+        """The kernel hides the details of a process whose program its user cannot read."""
+        self.cluster.workers[0].shell("install -m 711 /bin/bash /bin/cat /var/tmp")
+        self.check([f"exec /var/tmp/bash -c 'trap : TERM; {RUN} train fork; :'"])
+        program = """import signal, sys, time
+signal.signal(signal.SIGTERM, lambda *_: (time.sleep(1), print("saving"), sys.exit("saved 1")))
+print("ready"); time.sleep(600)"""
+        self.check([f"python3 -c '{program}' | /var/tmp/cat"])
+
+    def test_torchrun_is_told_a_longer_grace_period(self):
+        """https://github.com/pytorch/pytorch/pull/172596."""
+        self.check(["echo ready $TORCH_ELASTIC_SHUTDOWN_TIMEOUT; sleep 600"], "ready 3600\n")

@@ -1,16 +1,17 @@
 //! Keeps a job's container and pipes in place during its grace period.
 
-use std::{fs::File, time::Duration};
+use std::time::Duration;
 
 use rustix::process::Signal;
 
 use super::{
     exec::StepListener,
     scope::Scope,
-    stop_signal::{self, Delivery},
+    stop_signal::{self, Delivery, Sent},
 };
-use crate::data::attempt_dir::{AttemptDir, Launch};
+use crate::data::attempt_dir::{AttemptDir, Exit, Launch};
 use crate::system::process::Process;
+use drigs_core::model::Millis;
 
 /// Interval between checks whether the processes in a stopping container have exited.
 const CONTAINER_INTERVAL: Duration = Duration::from_millis(50);
@@ -21,8 +22,9 @@ const EMPTY_PASSES: usize = 8;
 pub struct Grace {
     /// The first process of the job's container, while it is suspended. Its exit would end the others' grace period.
     init: Option<Process>,
-    /// See [`stop_signal::send`].
-    _pipes: Vec<File>,
+    sent: Sent,
+    /// The length of the grace period, if it ended while a program was handling the stop signal.
+    pub ended_after: Option<Millis>,
 }
 
 impl Grace {
@@ -40,7 +42,20 @@ impl Grace {
         let marks = marks && launch.checkpoints.is_some();
         steps.stop(signal);
         let delivery = Delivery { signal, reaper, dir, marks };
-        Grace { init, _pipes: stop_signal::send(&delivery, || stop_signal::below(reaper)) }
+        let sent = stop_signal::send(&delivery, || stop_signal::below(reaper));
+        Grace { init, sent, ended_after: None }
+    }
+
+    /// Whether a process that handles the stop signal, or a step, is still running.
+    pub fn is_in_use(&self, steps: &StepListener) -> bool {
+        self.sent.handlers.iter().any(|it| it.is_alive()) || steps.has_stopping_steps()
+    }
+
+    /// Records that the grace period has ended while it was in use, and says so once in the job's output.
+    pub fn record_end(&mut self, length: Millis, dir: &AttemptDir) {
+        if self.ended_after.replace(length).is_none() {
+            let _ = dir.append_notice(&Exit::describe_grace_end(length));
+        }
     }
 
     /// Lets a container end once it is empty. Until then, returns how soon to check again.

@@ -12,6 +12,8 @@ pub struct Escalation {
     signal_at: Option<BootTime>,
     kill_at: BootTime,
     next_kill: BootTime,
+    /// The grace period of the request that has set the time of the kill.
+    pub grace: Millis,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,14 +29,16 @@ impl Escalation {
     pub fn new(now: BootTime, notice: Millis, grace: Millis) -> Escalation {
         let begin = now + notice;
         let kill_at = begin + grace;
-        Escalation { signal_at: Some(begin), kill_at, next_kill: kill_at }
+        Escalation { signal_at: Some(begin), kill_at, next_kill: kill_at, grace }
     }
 
     /// Moves the deadlines earlier for a more urgent stop request. Never postpones them.
     pub fn shorten(&mut self, now: BootTime, notice: Millis, grace: Millis) {
         let begin = now + notice;
         self.signal_at = self.signal_at.map(|at| at.min(begin));
-        self.kill_at = self.kill_at.min(begin + grace);
+        if begin + grace < self.kill_at {
+            (self.kill_at, self.grace) = (begin + grace, grace);
+        }
         self.next_kill = self.next_kill.min(self.kill_at.max(now));
     }
 

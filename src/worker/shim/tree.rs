@@ -50,23 +50,6 @@ pub fn kill() {
     }
 }
 
-/// Walks down the job's process tree, and sends `signal` to the first process on each branch that handles it. Processes without a
-/// handler, such as a wrapper shell, are skipped because the signal would kill them. A process with a handler is responsible for
-/// its own children.
-pub fn signal_handlers(signal: Signal) {
-    let all = Stat::read_all();
-    let mut parents = vec![std::process::id().cast_signed()];
-    while let Some(parent) = parents.pop() {
-        for child in all.iter().filter(|stat| stat.parent == parent && !stat.zombie) {
-            match child.process.listens_to(signal) && apptainer_command(child.process).is_none() {
-                // The process may have exited, or may belong to another user.
-                true => drop(child.process.signal(signal)),
-                false => parents.push(child.process.pid),
-            }
-        }
-    }
-}
-
 /// Signals the process group of a job's main process. That process must not have been reaped, or its group id could have been
 /// reused.
 pub fn signal_group(main: Process, signal: Signal) {

@@ -116,6 +116,11 @@ impl Process {
         self.has_in_masks(signal, &["SigIgn:"])
     }
 
+    /// Whether `signal` has been sent to the process, but not yet delivered.
+    pub(crate) fn has_pending(self, signal: Signal) -> bool {
+        self.has_in_masks(signal, &["ShdPnd:", "SigPnd:"])
+    }
+
     fn has_in_masks(self, signal: Signal, masks: &[&str]) -> bool {
         let status = read_kernel_file(&self.proc_dir().join("status")).unwrap_or_default();
         let is_set = |kind: &str| {

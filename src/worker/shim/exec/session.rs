@@ -19,7 +19,7 @@ use super::{
     idle::{IN_USE, IdleTimer},
 };
 use crate::{
-    shim::tree,
+    shim::checkpoint_signal,
     system::{process::Process, sys},
 };
 use drigs_client::api::exec::{ExecRequest, ExitStatus, Frame, IN_USE_INTERVAL, RECONNECT_TIMEOUT};
@@ -275,7 +275,7 @@ impl Session {
             if self.stop_signals.contains(&number) {
                 self.is_job_ending = true;
             } else if let Some(signal) = self.checkpoint_signal.filter(|it| it.as_raw() == number) {
-                tree::signal_handlers(signal);
+                checkpoint_signal::send(signal);
             } else if number == IN_USE.as_raw() {
                 self.idle.iter_mut().for_each(IdleTimer::restart);
             }

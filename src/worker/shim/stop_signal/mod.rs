@@ -2,7 +2,7 @@
 //!
 //! The signal goes down the process tree as far as the first handlers. If those have children, a forked [`Relay`] does the rest.
 
-mod facts;
+pub(super) mod facts;
 mod plan;
 mod relay;
 
@@ -14,6 +14,7 @@ use std::{
 
 use rustix::process::Signal;
 
+pub(super) use self::relay::wait_briefly;
 use self::{
     facts::{open_pipe, pipe},
     plan::{Node, Plan, Role},
@@ -22,7 +23,7 @@ use self::{
 use super::tree;
 use crate::data::attempt_dir::{AttemptDir, create_private};
 use crate::system::clock::CLOCK_TICK;
-use crate::system::process::{self, Stat};
+use crate::system::process::{self, Process, Stat};
 use crate::system::sys::{self, Fork, SingleThreaded};
 use drigs_core::model::Collect as _;
 
@@ -37,6 +38,14 @@ pub struct Delivery<'a> {
     pub dir: &'a AttemptDir,
     /// Whether the attempt gets a [stop marker](AttemptDir::stop_marker).
     pub marks: bool,
+}
+
+#[derive(Default)]
+pub struct Sent {
+    /// The processes that handle the signal.
+    pub handlers: Vec<Process>,
+    /// Their output pipes. While these stay open, the exit of a reader fails no write.
+    _pipes: Vec<File>,
 }
 
 /// Returns the live descendants of `root`, without the sessions and steps, which stop their own commands.
@@ -55,16 +64,14 @@ pub fn below(root: i32) -> Vec<Stat> {
 }
 
 /// Begins to stop the processes that `find` returns. Errors are ignored, because the caller sees which processes survive.
-///
-/// Returns the output pipes of those that handle the signal. While these stay open, the exit of a reader fails no write.
 #[must_use]
-pub fn send(delivery: &Delivery<'_>, mut find: impl FnMut() -> Vec<Stat>) -> Vec<File> {
+pub fn send(delivery: &Delivery<'_>, mut find: impl FnMut() -> Vec<Stat>) -> Sent {
     let Delivery { signal, reaper, .. } = *delivery;
     let (mut all, mut known) = (Vec::new(), BTreeSet::new());
     for _ in 0..MAX_PASSES {
         let count = all.len();
         for it in find().into_iter().filter(|it| known.insert(it.process)) {
-            if can_suspend(&it, reaper) {
+            if facts::can_suspend(&it, reaper) {
                 let _ = it.process.signal(Signal::STOP);
             }
             all.push(it);
@@ -87,7 +94,7 @@ pub fn send(delivery: &Delivery<'_>, mut find: impl FnMut() -> Vec<Stat>) -> Vec
     let pipes = outputs.into_values().filter_map(open_pipe).take(MAX_PIPES).collect();
     let plan = make_plan(&all, &handlers, &others, signal);
     let forked = (!plan.is_settled()).then(|| SingleThreaded::prove()?.fork());
-    let mut relay = Relay::new(signal, plan, all.iter().map(|it| it.process));
+    let mut relay = Relay::new(signal, reaper, plan, all.iter().map(|it| it.process));
     match forked {
         None => relay.begin(),
         Some(Ok(Fork::Parent(_))) => {}
@@ -99,7 +106,7 @@ pub fn send(delivery: &Delivery<'_>, mut find: impl FnMut() -> Vec<Stat>) -> Vec
             ));
         }
     }
-    pipes
+    Sent { handlers: handlers.iter().map(|it| it.process).collect(), _pipes: pipes }
 }
 
 /// The processes that are neither among `handlers` nor among `others` get no signal.
@@ -117,7 +124,7 @@ fn make_plan(all: &[Stat], handlers: &[Stat], others: &[Stat], signal: Signal) -
         ..Node::default()
     }));
     others.iter().for_each(|it| nodes[indices[&it.process.pid]].role = Role::Plain);
-    let executable = |it: &Stat| fs::read_link(it.process.proc_dir().join("exe")).ok();
+    let executable = |it: &Stat| facts::link(it.process, "exe").ok();
     for handler in handlers {
         let role =
             if facts::is_fork(handler.process) { Role::ForkedHandler } else { Role::Program };
@@ -130,7 +137,11 @@ fn make_plan(all: &[Stat], handlers: &[Stat], others: &[Stat], signal: Signal) -
             nodes[parent].role = Role::Spawner;
         }
     }
-    Plan::new(nodes)
+    let mut plan = Plan::new(nodes);
+    for it in others.iter().filter(|it| !handlers.is_empty() && facts::is_hidden(it.process)) {
+        plan.hide(indices[&it.process.pid]);
+    }
+    plan
 }
 
 fn run_relay(relay: Relay, &Delivery { dir, marks, .. }: &Delivery<'_>) -> ! {
@@ -151,12 +162,6 @@ fn run_relay(relay: Relay, &Delivery { dir, marks, .. }: &Delivery<'_>) -> ! {
         });
     });
     sys::exit_now(result.is_err().into())
-}
-
-/// The kernel sends SIGHUP to a process group with a suspended member when it loses its last parent in the same session.
-fn can_suspend(stat: &Stat, reaper: i32) -> bool {
-    let session = |pid| facts::numbers(pid, "status", "NSsid:").first().copied();
-    session(stat.process.pid).is_some_and(|it| it == stat.group || Some(it) == session(reaper))
 }
 
 /// Removes the processes that read the output of `writers`, such as `tee`. They end with their input, and so pass all of it on.

@@ -28,6 +28,8 @@ pub enum Role {
     ForkedHandler,
     /// It has no handler, and has started programs from its own executable. Those may be set to die with it, so it outlives them.
     Spawner,
+    /// It has no handler, and may read the output of any program, because its files cannot be inspected. So it outlives the programs.
+    Hidden,
     /// It ends with the process that it serves, as `tee` does, and needs no signal.
     Exempt,
 }
@@ -48,6 +50,13 @@ impl Plan {
             node.parent.into_iter().for_each(|it| children[it].push(index));
         }
         Plan { nodes, children }
+    }
+
+    /// Records that the files of a process without a handler cannot be inspected. One above a program is a wrapper, and no reader.
+    pub fn hide(&mut self, index: usize) {
+        if self.nodes[index].role == Role::Plain && self.programs(index).is_empty() {
+            self.nodes[index].role = Role::Hidden;
+        }
     }
 
     /// Returns the processes to signal now, parents first, and records them as signalled.
@@ -113,12 +122,20 @@ impl Plan {
     }
 
     pub fn is_deferred(&self, index: usize) -> bool {
-        self.nodes[index].role == Role::Spawner && !self.programs(index).is_empty()
+        match self.nodes[index].role {
+            Role::Spawner => !self.programs(index).is_empty(),
+            Role::Hidden => self
+                .live()
+                .any(|it| self.is_program(it) && !self.lineage(index).any(|above| above == it)),
+            Role::Plain | Role::Program | Role::ForkedHandler | Role::Exempt => false,
+        }
     }
 
     pub fn is_kept_without_handler(&self, index: usize) -> bool {
         let Node { role, state, .. } = self.nodes[index];
-        (role, state) == (Role::Plain, State::Kept) && self.has_handler_above(index)
+        matches!(role, Role::Plain | Role::Hidden)
+            && state == State::Kept
+            && self.has_handler_above(index)
     }
 
     pub fn has_handler_above(&self, index: usize) -> bool {
@@ -157,7 +174,8 @@ impl Plan {
         self.lineage(target).take(depth).filter(|it| self.is_program(*it)).last()
     }
 
-    fn lineage(&self, index: usize) -> impl Iterator<Item = usize> {
+    /// Returns a process and its ancestors.
+    pub fn lineage(&self, index: usize) -> impl Iterator<Item = usize> {
         successors(Some(index), |it| self.nodes[*it].parent)
     }
 
@@ -241,6 +259,18 @@ mod tests {
         assert_eq!(plan.take_due(), [0]);
         assert!(!plan.forward(0, &[2]) && plan.withholds(0));
         assert!(plan.forward(0, &[1]) && !plan.withholds(0));
+    }
+
+    #[test]
+    fn a_process_that_may_be_a_reader_outlives_the_programs() {
+        let node = |parent, role| Node { parent, role, ..Node::default() };
+        let mut plan =
+            Plan::new(vec![node(None, Plain), node(Some(0), Program), node(Some(0), Plain)]);
+        [0, 2].into_iter().for_each(|it| plan.hide(it));
+        assert_eq!(plan.take_due(), [0, 1]);
+        assert!(!plan.is_settled());
+        plan.raise(1, State::Exited);
+        assert_eq!(plan.take_due(), [2]);
     }
 
     #[test]

@@ -1,4 +1,6 @@
 //! Carries out a [`Plan`], and traces the job's launchers so that their own signals keep to it.
+//!
+//! If a launcher cannot be traced, its programs are suspended while it may pass the signal on. A pending signal then shows that it has.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,14 +10,15 @@ use std::{
 use rustix::process::Signal;
 
 use super::{
-    facts,
-    plan::{Plan, State},
+    facts::{self, Awaited},
+    plan::{Plan, Role, State},
 };
-use crate::system::process::{self, Process};
+use crate::system::process::{self, Process, Stat};
 use crate::system::sys;
 use crate::system::trace::{self, Event, Thread};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long a handler may wait for a program without passing the signal on.
 const FORWARD_TIME: Duration = Duration::from_millis(300);
 /// How long a command without a handler may delay the trap of its shell.
@@ -27,6 +30,7 @@ const MAX_CALLS: u32 = 100_000;
 
 pub struct Relay {
     signal: Signal,
+    reaper: i32,
     plan: Plan,
     members: Vec<Member>,
     /// The index of each traced thread's process.
@@ -54,27 +58,47 @@ struct Member {
     calls_left: u32,
     has_received: bool,
     waiting_since: Option<Instant>,
+    /// Whether it is a launcher that cannot be traced, and has not got the signal yet.
+    may_forward_unseen: bool,
+    /// Until when it is suspended because of such a launcher.
+    suspended_until: Option<Instant>,
+}
+
+/// Waits for at most [`FORWARD_TIME`] until `condition` holds for all of `processes` that are alive.
+pub fn wait_briefly(processes: &[Process], condition: &dyn Fn(Process) -> bool) {
+    let deadline = Instant::now() + FORWARD_TIME;
+    while processes.iter().any(|it| !condition(*it) && it.is_alive()) && Instant::now() < deadline {
+        std::thread::sleep(POLL_INTERVAL);
+    }
 }
 
 impl Relay {
-    pub fn new(signal: Signal, plan: Plan, processes: impl Iterator<Item = Process>) -> Relay {
+    pub fn new(
+        signal: Signal,
+        reaper: i32,
+        plan: Plan,
+        processes: impl Iterator<Item = Process>,
+    ) -> Relay {
         let members = processes
             .map(|process| Member {
                 process,
                 calls_left: 0,
                 has_received: false,
                 waiting_since: None,
+                may_forward_unseen: false,
+                suspended_until: None,
             })
             .collect();
         let (threads, cancelled, awaited, held, writers, killer) = Default::default();
-        Relay { signal, plan, members, threads, cancelled, awaited, held, writers, killer }
+        Relay { signal, reaper, plan, members, threads, cancelled, awaited, held, writers, killer }
     }
 
     /// Sends the first signals, and resumes the suspended job.
     pub fn begin(&mut self) {
         self.send_due();
         // Children go first, because some parents suspend themselves when they find their child suspended.
-        self.members.iter().rev().for_each(|it| _ = it.process.signal(Signal::CONT));
+        let running = self.members.iter().rev().filter(|it| it.suspended_until.is_none());
+        running.for_each(|it| _ = it.process.signal(Signal::CONT));
     }
 
     /// Begins, and continues until nothing is left to decide. The calling process must then exit.
@@ -83,7 +107,7 @@ impl Relay {
         self.check(report);
         self.begin();
         let mut notice_at = Some(Instant::now() + NOTICE_TIME);
-        while !(self.plan.is_settled() && self.writers.is_empty() && self.cancelled.is_empty()) {
+        while !self.is_done() {
             let had_killer = self.killer.is_some();
             let until = Instant::now() + CHECK_INTERVAL;
             while let Some(left) = until.checked_duration_since(Instant::now()) {
@@ -105,12 +129,19 @@ impl Relay {
         }
     }
 
+    fn is_done(&self) -> bool {
+        self.plan.is_settled()
+            && self.writers.is_empty()
+            && self.cancelled.is_empty()
+            && self.members.iter().all(|it| it.suspended_until.is_none())
+    }
+
     /// Traces the calls of a handler above a program, and the signals of a handler below another.
     fn attach(&mut self, index: usize, report: &dyn Fn(Report)) {
         let (process, programs) = (self.members[index].process, self.plan.programs(index));
         let is_launcher = self.plan.handles(index) && !programs.is_empty();
         let mut threads = process.threads();
-        if self.plan.is_deferred(index) {
+        if self.plan.nodes[index].role == Role::Spawner && self.plan.is_deferred(index) {
             // It would otherwise start its next command when a child ends.
             self.awaited.insert(Thread(process.pid), programs);
             threads = vec![process.pid];
@@ -126,9 +157,10 @@ impl Relay {
                 && is_launcher
                 && thread == process.pid
             {
+                self.members[index].may_forward_unseen = true;
                 let name = facts::describe(process);
                 report(Report::Notice(format!(
-                    "cannot trace {name}: {error}. A launcher can therefore end its programs before the grace period does; start them directly, or use --checkpoint-signal"
+                    "cannot trace {name}: {error}. If it kills its programs or their data loaders before they have saved, start them directly, or use --checkpoint-signal"
                 )));
             }
         }
@@ -226,12 +258,62 @@ impl Relay {
     }
 
     fn send_due(&mut self) {
+        self.notice_forwarded();
         for index in self.plan.take_due() {
+            self.suspend_programs(index);
             if !self.signal_main_thread(index) {
                 let _ = self.members[index].process.signal(self.signal);
             }
         }
+        self.resume_programs();
         std::mem::take(&mut self.held).into_iter().for_each(|it| self.handle(it.0, it.1));
+    }
+
+    /// Suspends the programs below a process that is about to handle the signal, if it cannot be traced.
+    fn suspend_programs(&mut self, launcher: usize) {
+        if !std::mem::take(&mut self.members[launcher].may_forward_unseen) {
+            return;
+        }
+        let mut suspended = self.plan.programs(launcher);
+        suspended.retain(|&index| {
+            let process = self.members[index].process;
+            // The whole job is suspended when the stop begins.
+            let stat = Stat::read(process.pid).map(|it| Stat { stopped: false, ..it });
+            self.plan.nodes[index].state < State::Signalled
+                && stat.is_some_and(|it| facts::can_suspend_alone(&it, self.reaper))
+                && process.signal(Signal::STOP).is_ok()
+        });
+        let processes = Vec::from_iter(suspended.iter().map(|it| self.members[*it].process));
+        wait_briefly(&processes, &Process::is_stopped);
+        let until = Instant::now() + FORWARD_TIME;
+        suspended.into_iter().for_each(|it| self.members[it].suspended_until = Some(until));
+    }
+
+    fn notice_forwarded(&mut self) {
+        for index in 0..self.members.len() {
+            let Member { process, suspended_until, .. } = self.members[index];
+            if suspended_until.is_some() && process.has_pending(self.signal) {
+                self.plan.raise(index, State::Signalled);
+                self.suspend_programs(index);
+            }
+        }
+    }
+
+    /// Resumes the programs that have got the signal, or whose launcher has not passed it on in time.
+    fn resume_programs(&mut self) {
+        for index in (0..self.members.len()).rev() {
+            let has_signal = self.plan.nodes[index].state >= State::Signalled;
+            let is_over = |until: &mut Instant| has_signal || *until <= Instant::now();
+            if self.members[index].suspended_until.take_if(is_over).is_some() {
+                // A parent such as `su` suspends itself with its child.
+                let members = self.plan.lineage(index).map(|it| &self.members[it]);
+                let running = members.filter(|it| it.suspended_until.is_none());
+                let stopped = running
+                    .enumerate()
+                    .filter(|(depth, it)| *depth == 0 || it.process.is_stopped());
+                stopped.for_each(|(_, it)| _ = it.process.signal(Signal::CONT));
+            }
+        }
     }
 
     /// The kernel prefers the main thread only while that is not suspended. Python runs no handler until that thread wakes.
@@ -265,28 +347,28 @@ impl Relay {
     /// Passes the signal on for a handler that only waits for its children, as a shell does before it runs a trap.
     fn pass_on(&mut self, index: usize) {
         let process = self.members[index].process;
-        let waited = facts::awaited(process).and_then(|pid| {
+        let waited = facts::awaited(process).and_then(|awaited| {
             // A child that is younger than the stop is part of the handler's own work.
-            let known = |child: &process::Stat| {
-                self.members.iter().position(|it| it.process == child.process)
-            };
+            let known =
+                |child: &Stat| self.members.iter().position(|it| it.process == child.process);
             let below = process::subtree(process.pid);
             let children = below.iter().filter(|it| it.parent == process.pid).map(known);
-            Some((pid, children.collect::<Option<Vec<_>>>()?))
+            Some((awaited, children.collect::<Option<Vec<_>>>()?))
         });
         let since = self.members[index].waiting_since.take().unwrap_or_else(Instant::now);
-        let Some((pid, children)) = waited else { return };
+        let Some((awaited, children)) = waited else { return };
         self.members[index].waiting_since = Some(since);
         for child in children.into_iter().filter(|_| since.elapsed() >= FORWARD_TIME) {
             let process = self.members[child].process;
             let has_program = self.plan.is_program(child) || !self.plan.programs(child).is_empty();
             // POSIX shells start their background commands with SIGQUIT ignored.
             let delays_trap = since.elapsed() >= FOREGROUND_TIME && !process.ignores(Signal::QUIT);
-            let is_due = match pid {
-                1.. => {
+            let is_due = match awaited {
+                Awaited::Child(pid) => {
                     has_program && facts::numbers(process.pid, "status", "NSpid:").contains(&pid)
                 }
-                _ => has_program || self.plan.handles(child) || delays_trap,
+                Awaited::AnyChild => has_program || self.plan.handles(child) || delays_trap,
+                Awaited::Unknown => has_program,
             };
             if is_due {
                 self.plan.raise(child, State::Due);

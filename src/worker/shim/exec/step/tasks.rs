@@ -50,8 +50,7 @@ pub struct Tasks {
     terminated_at: Option<Instant>,
     /// Whether the grace period is running. It also applies to the processes that outlive a task.
     is_stopping: bool,
-    /// See [`stop_signal::send`].
-    held_pipes: Vec<std::fs::File>,
+    _sent: stop_signal::Sent,
     /// The deadline at which any remaining processes of the step get SIGKILL; `None` if no kill is scheduled.
     kill_at: Option<Instant>,
     /// Index of the task whose output is read first in the next round. It rotates, so that one task's output cannot starve the
@@ -130,7 +129,7 @@ impl Tasks {
     pub fn terminate(&mut self, signal: Signal, grace: Duration, dir: &AttemptDir, marks: bool) {
         if !std::mem::replace(&mut self.is_stopping, true) && !self.is_duplicate(signal) {
             let reaper = std::process::id().cast_signed();
-            self.held_pipes =
+            self._sent =
                 stop_signal::send(&Delivery { signal, reaper, dir, marks }, || self.processes());
         } else {
             self.signal(Signal::CONT);
