@@ -119,6 +119,7 @@ class Client:
         python: str | None = None,
         extras: str | Iterable[str] | None = None,
         with_packages: str | Iterable[str] | None = None,
+        launcher: str | None = None,
     ) -> str:
         """Returns the job's id, once the cluster will not lose it any more.
 
@@ -138,6 +139,8 @@ class Client:
         `project`, `project_file`, `setup`, `datasets` and `min_cuda` also work like the flags, but `[tool.drigs]` does not apply.
         `python`, `extras` and `with_packages` are `--python`, `--extra` and `--with`.
         `sweep={"lr": [0.1, 0.01]}` runs one task for each combination of values.
+
+        `launcher="command"` connects the nodes of a command that runs `torchrun` or `accelerate launch`; add `extra={"nodes": 2}`.
 
         `begin` is the earliest start. A `datetime` without a zone is local time, but a text without one is UTC.
         """
@@ -171,6 +174,7 @@ class Client:
             "python": python,
             "extras": extras,
             "with_packages": with_packages,
+            "launcher": launcher,
         }
         said = {**_as_job_keys(said), **(more or {}), **(extra or {})}
         job = job_file(work, {name: it for name, it in said.items() if it is not None}, self._is_laptop)

@@ -30,6 +30,7 @@ PART_OF = {
     "env": "execution",
     "working_dir": "execution",
     "container": "runtime",
+    "launcher": "distribution",
 }
 TIME_KEYS = ("begin", "time_limit", "grace", "lost_after", "stall_after")
 #: A date, a time of day or both, without a time zone.

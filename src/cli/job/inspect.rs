@@ -13,8 +13,8 @@ use crate::{
 use drigs_client::api::{EndingView, GpuView, JobDetail, TargetRef, TaskView, WorkerView};
 use drigs_client::spec::shell_entrypoint;
 use drigs_core::model::{
-    AttemptStage, Backend, JobSpec, Layout, LostAfter, Sweep, TaskState, Timestamp, counted,
-    submit_context,
+    AttemptStage, Backend, JobSpec, Launcher, Layout, LostAfter, Sweep, TaskState, Timestamp,
+    counted, submit_context,
 };
 
 #[derive(Args, Clone, Debug)]
@@ -380,6 +380,9 @@ pub(crate) fn resources(spec: &JobSpec) -> String {
         Layout::Anywhere => format!("{each}, on any number of nodes"),
     };
     match spec.backend {
+        Backend::Distributed if spec.launcher() == Launcher::Command => {
+            format!("{all}; {}, which the command starts", counted(spec.world_size(), "rank"))
+        }
         Backend::Distributed => format!("{all}; {}", counted(spec.world_size(), "rank")),
         Backend::Native | Backend::Docker => all,
     }

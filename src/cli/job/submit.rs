@@ -27,6 +27,7 @@ use drigs_client::api::{
     Api, ApiError, Consistency, ErrorKind, ErrorReason, SubmitRequest, Submitted,
     blob::is_incomplete, json,
 };
+use drigs_client::spec::launchers;
 use drigs_client::spec::{self, Draft, InputError, Span, SpecFlags, SubmitContext, sbatch::Mode};
 use drigs_core::model::{
     IdempotencyKey, JobId, JobSpec, UserName, check_user, submit_context, text,
@@ -188,6 +189,17 @@ impl Prepared {
             Failure::failed(format!("cannot read `{}`: {error}", path.display()))
         })?;
         Ok(Some(bytes))
+    }
+
+    /// Returns a warning about a launcher in a script that the command runs, which the controller does not read.
+    fn launcher_warning(&self) -> Option<String> {
+        launchers::script_warning(&self.spec, &|path| match self.upload {
+            Some(_) if path.is_relative() => {
+                let path = path.strip_prefix(".").unwrap_or(path);
+                String::from_utf8(self.read_uploaded(path, launchers::MAX_FILE_BYTES).ok()??).ok()
+            }
+            Some(_) | None => launchers::read_shared(&self.spec, path),
+        })
     }
 
     /// Uploads the job's files and submits the job. The `build` callback creates the submit request from the job spec.
@@ -378,6 +390,7 @@ pub async fn send(
     let mut request = args.request(&prepared.spec, owner, &key, session);
     let answer = prepared.send(&mut request, session).await?;
     let mut submitted = answer.map_err(|error| with_retry_hint(error, &key))?;
+    submitted.warnings.extend(prepared.launcher_warning());
     for input in &request.spec.remote().inputs {
         submitted.warnings.extend(input_warning(input, session).await);
     }

@@ -5,7 +5,7 @@ use std::{env, fs, io::Read as _};
 use crate::Failure;
 use crate::context::platform::{NO_EXPORT_ALL, Platform};
 use crate::slurm::options::{Opt, Options, Program};
-use crate::slurm::{variables, wrapper};
+use crate::slurm::{node_defaults, variables, wrapper};
 use drigs_core::model::submit_context::{self, CONDA_PREFIX, Export, VIRTUAL_ENV, Variables};
 use drigs_core::model::{Collect as _, JobSpec};
 
@@ -41,6 +41,7 @@ pub fn select(options: &Options, token: Option<&str>) -> Result<Exported, Failur
         return Err(options.invalid(Opt::Export, NO_EXPORT_ALL));
     }
     shell.retain(|name, _| (is_all && !is_laptop) || items.contains(name));
+    node_defaults::remove_from(&mut shell);
     shell.extend(assigned.clone());
     shell.retain(|name, _| !GPU_VARIABLES.contains(&name.as_str()));
     if let Some(path) = shell.get_mut("PATH") {

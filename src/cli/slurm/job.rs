@@ -1,12 +1,14 @@
 //! Submits the job that the options of `sbatch`, `srun` or `salloc` describe.
 
+use std::path::Path;
+
 use crate::Failure;
 use crate::job::submit::context::capture;
 use crate::slurm::context::{Context, now, warn};
 use crate::slurm::options::{Opt, Options, Program};
 use crate::slurm::translation::{Submitter, Translation};
 use drigs_client::api::{Api as _, ApiError, ErrorKind, ErrorReason, SubmitRequest, new_key};
-use drigs_client::spec::{Draft, SubmitContext};
+use drigs_client::spec::{Draft, SubmitContext, launchers};
 use drigs_client::telemetry::print_stderr;
 use drigs_core::model::{JobId, JobSpec, counted, submit_context::SCRIPT};
 
@@ -95,6 +97,8 @@ async fn build(
         capture(draft).finish(&SubmitContext { now: now(), time_zone, directory: Some(directory) });
     let mut spec = spec.map_err(|error| Failure::failed(error.to_string()))?;
     translation.complete(&mut spec)?;
+    let read = |path: &Path| launchers::read_shared(&spec, path);
+    translation.warnings.extend(launchers::script_warning(&spec, &read));
     Ok((spec, translation.warnings))
 }
 

@@ -17,6 +17,7 @@ mod inventory;
 mod job;
 mod limits;
 mod login;
+mod node_defaults;
 mod nodes;
 mod options;
 mod pattern;

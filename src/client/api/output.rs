@@ -48,7 +48,7 @@ impl Part {
     }
 }
 
-/// Returns whether a job has one output stream per rank or per node, and how many streams it has. Ranks that `torchrun` starts
+/// Returns whether a job has one output stream per rank or per node, and how many streams it has. Ranks that a launcher starts
 /// share the output of their node. A job with steps has output only on its first node.
 pub fn parts(spec: &JobSpec) -> (Part, u32) {
     if spec.batch().steps.is_some() {
@@ -56,9 +56,8 @@ pub fn parts(spec: &JobSpec) -> (Part, u32) {
     }
     match (spec.backend, spec.launcher()) {
         (Backend::Distributed, Launcher::Drigs) => (Part::Rank, spec.world_size()),
-        (Backend::Distributed, Launcher::Torchrun) | (Backend::Native | Backend::Docker, _) => {
-            (Part::Node, spec.nodes())
-        }
+        (Backend::Distributed, Launcher::Torchrun | Launcher::Command)
+        | (Backend::Native | Backend::Docker, _) => (Part::Node, spec.nodes()),
     }
 }
 

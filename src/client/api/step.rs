@@ -18,6 +18,8 @@ pub const LOCAL_SOCKET: &str = "DRIGS_STEP_SOCKET";
 /// The name prefix of the environment variables whose values a worker keeps off the container runtime's command line when it starts
 /// a step's task, because command lines are visible to other users.
 pub const PRIVATE_PREFIX: &str = "DRIGS_STEP_";
+/// The environment variable with a JSON object of the default variables of tasks on this node, such as its network interface.
+pub const NODE_DEFAULTS: &str = "DRIGS_NODE_DEFAULTS";
 /// Maximum number of input bytes that a client may send to a node before the node reports them as read.
 pub const INPUT_WINDOW: u64 = 512 << 10;
 /// Maximum number of tasks of one step on one node.

@@ -76,6 +76,7 @@ impl Draft {
             spec.checkpoint = enabled.then(|| spec.checkpoint.take().unwrap_or_default());
         }
         spec.backend = self.backend.unwrap_or(match (&spec.container, &spec.distribution) {
+            _ if spec.launcher() == Launcher::Command => Backend::Distributed,
             (Some(_), _) => Backend::Docker,
             (None, Some(_)) => Backend::Distributed,
             (None, None) => Backend::Native,

@@ -297,7 +297,7 @@ job_fields! {
         master_port: Option<u16> => key("distribution.master_port", Kind::Count, value::port)
             .write_some(|spec| Some(json!(spec.distribution.as_ref()?.master_port)))
             .apply(|spec, port| spec.distribution.get_or_insert_default().master_port = Some(port));
-        /// Program that starts the processes (ranks) of a distributed job: drigs or torchrun.
+        /// What starts the processes (ranks) of a distributed job: drigs, torchrun, or command if yours runs torchrun or accelerate launch.
         launcher: Option<Launcher> => flag(EXECUTION, "--launcher NAME", value::launcher)
             .key("distribution.launcher", Kind::Text, value::launcher)
             .write_some(|spec| Some(json!(spec.distribution.as_ref()?.launcher)));

@@ -14,6 +14,7 @@ mod file;
 pub mod files;
 mod flags;
 mod format;
+pub mod launchers;
 mod manifest;
 #[doc(hidden)]
 pub mod names;

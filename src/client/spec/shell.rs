@@ -17,7 +17,7 @@ const PREFIXES: [&str; 16] = [
     "time", "timeout", "until", "while",
 ];
 const PRINTERS: [&str; 3] = ["echo", "print", "printf"];
-const SHELLS: [&str; 5] = ["bash", "dash", "ksh", "sh", "zsh"];
+pub(super) const SHELLS: [&str; 5] = ["bash", "dash", "ksh", "sh", "zsh"];
 /// In a language such as Python, the text that comes before a string with a program to run.
 const LAUNCHERS: [&str; 8] =
     ["[", "call(", "open(", "output(", "run(", "split(", "system(", "system2("];
@@ -58,6 +58,11 @@ impl Commands {
         Commands(reader.commands)
     }
 
+    /// Reads one command that is already split into words. If it gives code to a shell, the result has those commands too.
+    pub fn of_words(words: &[impl AsRef<str>]) -> Commands {
+        Commands::parse(&shlex::try_join(words.iter().map(AsRef::as_ref)).unwrap_or_default())
+    }
+
     pub fn iter(&self) -> impl Iterator<Item = &Command> {
         self.0.iter()
     }
@@ -96,6 +101,11 @@ impl Command {
     /// Returns the program's arguments. A part that is known only when the script runs starts with `$`.
     pub fn args(&self) -> Vec<String> {
         self.invocation().iter().skip(1).map(|word| word.text.clone()).collect()
+    }
+
+    /// Returns the program as it is written, and its arguments.
+    pub fn words(&self) -> Vec<&str> {
+        self.invocation().iter().map(|word| word.text.as_str()).collect()
     }
 
     /// Returns the words from the program on.

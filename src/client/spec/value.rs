@@ -315,7 +315,7 @@ pub fn world_size(text: &str) -> Parsed<u32> {
 
 pub fn launcher(text: &str) -> Parsed<Launcher> {
     Launcher::from_name(&text.to_ascii_lowercase())
-        .ok_or_else(|| format!("`{text}` is not a launcher: drigs or torchrun"))
+        .ok_or_else(|| format!("`{text}` is not a launcher: drigs, torchrun or command"))
 }
 
 pub fn backend(text: &str) -> Parsed<Backend> {

@@ -72,7 +72,10 @@ async fn send_all(
         let answers = answers.map_err(|error| with_retry_hint(error, key))?;
         for (job, answer) in call.iter_mut().zip(answers) {
             match job.prepared.repeat_if_needed(answer, &mut job.request, session).await? {
-                Ok(submitted) => job.accepted = Some(submitted),
+                Ok(mut submitted) => {
+                    submitted.warnings.extend(job.prepared.launcher_warning());
+                    job.accepted = Some(submitted);
+                }
                 Err(error) => {
                     let failure = with_retry_hint(error, key);
                     session.screen.note(format!("drigs: {}: {}", job.place, failure.message));

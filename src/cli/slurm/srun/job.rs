@@ -118,6 +118,7 @@ impl Job {
             let is_exported = |name: &str| is_all || name == "PATH" || name.starts_with("SLURM");
             env.extend(own.clone().into_iter().filter(|(name, _)| is_exported(name)));
         }
+        crate::slurm::node_defaults::remove_from(&mut env);
         // `srun` may belong to another job.
         if env.get("SLURM_JOB_ID") != self.variables.get("SLURM_JOB_ID") {
             env.retain(|name, _| !is_descriptive(name));

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Failure;
 use crate::slurm::context::{variable, warn};
-use crate::slurm::{limits::Limits, wrapper};
+use crate::slurm::{limits::Limits, node_defaults, wrapper};
 use drigs_client::api::step::{LOCAL_SOCKET, PRIVATE_PREFIX};
 use drigs_core::model::{Collect as _, submit_context::Variables};
 
@@ -183,6 +183,11 @@ fn environment(settings: &Settings) -> BTreeMap<OsString, OsString> {
                 .split_once('=')
                 .map(|(name, value)| (name.into(), value.into())),
         );
+    }
+    for (name, default) in node_defaults::current() {
+        // The user's `nccl.conf` may have replaced the default on this node.
+        let value = variable(&name).unwrap_or(default);
+        env.entry(name.into()).or_insert(value.into());
     }
     let text =
         |name: &str| env.get(&OsString::from(name)).map(|it| it.to_string_lossy().into_owned());

@@ -58,14 +58,33 @@ convert!(
     |pull, field| pull.map_or(Ok(Pull::default()), |pull| Pull::from_proto(pull, field))
 );
 
-message!(Distribution <=> Distribution in "distribution." {
-    mode, world_size, master_addr, master_port,
-    launcher: torchrun,
-    stall_after: stall_after_ms,
-});
-convert!(Launcher, bool, |launcher| *launcher == Launcher::Torchrun, |torchrun, _| {
-    Ok(if torchrun { Launcher::Torchrun } else { Launcher::Drigs })
-});
+convert!(
+    Distribution,
+    proto::Distribution,
+    |Distribution { mode, world_size, master_addr, master_port, launcher, stall_after }| {
+        proto::Distribution {
+            mode: mode.clone(),
+            world_size: *world_size,
+            master_addr: master_addr.clone(),
+            master_port: master_port.to_proto(),
+            torchrun: *launcher != Launcher::Drigs,
+            stall_after_ms: stall_after.to_proto(),
+            command_launches: *launcher == Launcher::Command,
+        }
+    },
+    |message, _| Ok(Distribution {
+        mode: message.mode,
+        world_size: message.world_size,
+        master_addr: message.master_addr,
+        master_port: Wire::from_proto(message.master_port, "distribution.master_port")?,
+        launcher: match (message.command_launches, message.torchrun) {
+            (true, _) => Launcher::Command,
+            (false, true) => Launcher::Torchrun,
+            (false, false) => Launcher::Drigs,
+        },
+        stall_after: Wire::from_proto(message.stall_after_ms, "distribution.stall_after_ms")?,
+    })
+);
 
 convert!(
     Files,

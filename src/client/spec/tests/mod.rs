@@ -693,7 +693,9 @@ fn distributed_jobs() {
     );
     flags(
         "-G 2 --backend distributed --container cuda --launcher drigs",
-        expect!["--launcher: the launcher must be `torchrun` for a distributed job in a container"],
+        expect![
+            "--launcher: the launcher must be `torchrun` or `command` for a distributed job in a container"
+        ],
     );
     flags(
         "-N 4 --ranks 2",
@@ -707,7 +709,7 @@ fn distributed_jobs() {
     );
     flags(
         "--launcher slurm",
-        expect!["line: --launcher: `slurm` is not a launcher: drigs or torchrun"],
+        expect!["line: --launcher: `slurm` is not a launcher: drigs, torchrun or command"],
     );
     flags(
         "--backend native --stall-after 5m",

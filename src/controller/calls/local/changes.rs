@@ -127,6 +127,7 @@ impl Changes {
             .chain(submit_context::override_warnings(&spec))
             .chain(self.replica.raft.read(|state| updates::exclude_warning(state, &spec)))
             .chain(typos::warnings(&spec))
+            .chain(drigs_client::spec::launchers::warning(&spec))
             .chain(port_warning(&spec))
             .chain(artifacts_warning(&spec))
             .chain(dataset_warning(&spec))

@@ -112,9 +112,9 @@ function outputOf(job, task, query) {
     task.attempt === 0 && isOver(task.status) ? h("p.quiet", {}, "This task never started.") : h("job-output", { key: [task.task_id, attempt, number].join("."), task: `${job.job_id}.${task.index}`, attempt, ...(number !== "all" && { [part]: number }) }));
 }
 
-/** The kind and number of a job's outputs. Ranks that `torchrun` starts share the output of their node. */
+/** The kind and number of a job's outputs. Ranks that a launcher starts share the output of their node. */
 function outputParts({ spec: { execution, distribution }, nodes, gpus }) {
-  if (execution?.backend !== "DISTRIBUTED" || distribution?.launcher === "torchrun") return ["node", nodes];
+  if (execution?.backend !== "DISTRIBUTED" || ["torchrun", "command"].includes(distribution?.launcher)) return ["node", nodes];
   return ["rank", distribution?.launcher ? distribution.world_size : Math.max(gpus, nodes)];
 }
 

@@ -1,7 +1,7 @@
 //! Validation of a job's settings for batch scripts.
 
 use crate::model::{
-    Backend, JobSpec, Layout,
+    Backend, JobSpec, Launcher, Layout,
     check::{Check, check_name, constraints::check_workers, find_control, invalid},
     path_pattern::PathValues,
 };
@@ -37,9 +37,14 @@ impl JobSpec {
             return invalid("array", message);
         }
         if let Some(steps) = &batch.steps {
-            if self.backend == Backend::Distributed || self.layout == Layout::Anywhere {
+            let has_ranks =
+                self.backend == Backend::Distributed && self.launcher() != Launcher::Command;
+            if has_ranks || self.layout == Layout::Anywhere {
                 let message = "a job that runs `srun` steps needs a fixed number of nodes and starts its own processes; remove `--backend distributed` and `--nodes any`";
                 return invalid("steps", message);
+            }
+            if self.distribution.as_ref().is_some_and(|it| it.stall_after.is_some()) {
+                return invalid("stall_after", "does not apply to a job that runs `srun` steps");
             }
             check_count("steps", steps.wrapper.len(), "wrapper arguments")?;
             steps.wrapper.iter().try_for_each(|word| check_text("steps", word))?;

@@ -185,7 +185,7 @@ impl JobSpec {
             (None, Backend::Native | Backend::Distributed) => Ok(()),
             (Some(_), Backend::Distributed) if self.launcher() == Launcher::Drigs => invalid(
                 "launcher",
-                "the launcher must be `torchrun` for a distributed job in a container",
+                "the launcher must be `torchrun` or `command` for a distributed job in a container",
             ),
             (Some(Container { image, volumes, shm_size, ulimits, .. }), _) => {
                 check_name("container", "the image's name", image)?;

@@ -9,7 +9,7 @@ pub mod script;
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
-use crate::model::{Backend, JobSpec, Layout};
+use crate::model::{Backend, JobSpec, Launcher, Layout};
 
 pub type Variables = BTreeMap<String, String>;
 
@@ -273,8 +273,9 @@ pub fn override_warnings(spec: &JobSpec) -> Vec<String> {
 }
 
 fn override_reason(spec: &JobSpec, name: &str) -> Option<&'static str> {
-    let has_ranks = spec.backend == Backend::Distributed;
-    let is_gang = has_ranks || spec.layout != Layout::Single;
+    let is_distributed = spec.backend == Backend::Distributed;
+    let has_ranks = is_distributed && spec.launcher() != Launcher::Command;
+    let is_gang = is_distributed || spec.layout != Layout::Single;
     let has_port_setting = spec.distribution.as_ref().is_some_and(|it| it.master_port.is_some());
     Some(match name {
         "CUDA_DEVICE_ORDER" if spec.env.get(name).is_some_and(|it| it == "PCI_BUS_ID") => {

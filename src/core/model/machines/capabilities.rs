@@ -101,7 +101,7 @@ impl fmt::Display for Capabilities {
             (Self::EXACT_RESULTS, "the job settings of feature level 14 and sweep values in paths"),
             (Self::PROJECTS, "projects and datasets"),
             (Self::ENVIRONMENTS, "the dependency files and options of feature level 19"),
-            (Self::GANGS, "one start and one snapshot for all nodes of a job"),
+            (Self::GANGS, "`--launcher command` and coordinated nodes"),
             (Self::UV, "uv"),
             (Self::PIXI, "pixi"),
             (Self::APPTAINER, "apptainer"),

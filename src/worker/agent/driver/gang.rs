@@ -34,6 +34,7 @@ pub struct Gang {
     /// The address at which other workers reach this worker.
     pub own_address: Option<IpAddr>,
     pub interface: Option<String>,
+    pub has_gpus: bool,
 }
 
 /// How a distributed job's processes are started on each node.
@@ -45,6 +46,8 @@ pub enum Start {
     Torchrun,
     /// Run the job's command once per node.
     Once,
+    /// Run the job's command once per node, with the variables from which a launcher learns the nodes.
+    Launcher,
 }
 
 impl Gang {
@@ -54,6 +57,7 @@ impl Gang {
         let start = match (spec.backend, spec.launcher()) {
             (Backend::Distributed, Launcher::Drigs) => Start::Ranks,
             (Backend::Distributed, Launcher::Torchrun) => Start::Torchrun,
+            (Backend::Distributed, Launcher::Command) => Start::Launcher,
             (Backend::Native | Backend::Docker, _) => Start::Once,
         };
         Some(Gang {
@@ -68,20 +72,60 @@ impl Gang {
             retries: spec.retry.max,
             own_address,
             interface: own_address.and_then(interface_with),
+            has_gpus: !assignment.slice.gpus.is_empty(),
         })
     }
 
     /// Returns the default environment variables of a distributed job, such as NCCL's network interface. The user can override
     /// them.
     pub fn defaults(&self) -> impl Iterator<Item = (String, String)> + '_ {
-        // Without `=`, NCCL treats the name as a prefix: `eth1` would also match `eth10`.
-        let interfaces = self.interface.iter().flat_map(|name| {
-            let for_nccl = nccl::system_interface().unwrap_or_else(|| format!("={name}"));
-            [("GLOO_SOCKET_IFNAME", name.clone()), (nccl::INTERFACE, for_nccl)]
-        });
         // Make ranks fail instead of hang when a peer dies.
         let fail_fast = ("TORCH_NCCL_ASYNC_ERROR_HANDLING", String::from("1"));
-        interfaces.chain([fail_fast]).map(env_var)
+        // Lightning starts a node's ranks itself, and reads the node's index here.
+        let node = (self.start == Start::Once).then(|| ("NODE_RANK", self.node.to_string()));
+        let own = [fail_fast].into_iter().chain(node).map(env_var);
+        self.interfaces().chain(own).chain(self.launcher_defaults())
+    }
+
+    /// Returns the variables that make Gloo and NCCL use the worker's address, and not that of its host name.
+    pub fn interfaces(&self) -> impl Iterator<Item = (String, String)> + '_ {
+        self.interface.iter().flat_map(|name| {
+            // Without `=`, NCCL treats the name as a prefix: `eth1` would also match `eth10`.
+            let for_nccl = nccl::system_interface().unwrap_or_else(|| format!("={name}"));
+            [("GLOO_SOCKET_IFNAME", name.clone()), (nccl::INTERFACE, for_nccl)].map(env_var)
+        })
+    }
+
+    /// Returns the variables of [`Start::Launcher`]. `PET_NAME` is the default of `torchrun --name`, which `accelerate launch` uses too.
+    pub fn launcher_defaults(&self) -> Vec<(String, String)> {
+        if self.start != Start::Launcher {
+            return Vec::new();
+        }
+        let Master { address, port } = &self.master;
+        let host = if address.contains(':') { format!("[{address}]") } else { address.clone() };
+        let mut env = vec![
+            ("MASTER_ADDR", address.clone()),
+            ("MASTER_PORT", port.to_string()),
+            ("NODE_RANK", self.node.to_string()),
+            ("PET_NNODES", self.nodes.to_string()),
+            ("PET_NODE_RANK", self.node.to_string()),
+            ("PET_NPROC_PER_NODE", self.ranks.to_string()),
+            ("PET_MASTER_ADDR", address.clone()),
+            ("PET_MASTER_PORT", port.to_string()),
+            // This overrides `--master-port`. Accelerate always passes one, 29500 by default, at which two jobs would meet.
+            ("PET_RDZV_ENDPOINT", format!("{host}:{port}")),
+            // c10d otherwise compares the endpoint with the host name's address, which may be 127.0.1.1 (pytorch/pytorch#73656).
+            ("PET_RDZV_CONF", format!("is_host={}", u8::from(self.node == 0))),
+        ];
+        // c10d otherwise tells the other nodes this host's name, which they may not know (pytorch/pytorch#150532).
+        env.extend(self.own_address.map(|own| ("PET_LOCAL_ADDR", own.to_string())));
+        // For one process, `accelerate launch` runs the program without `torchrun`, so the command is itself the rank.
+        if self.nodes > 1 && self.world_size == self.nodes {
+            env.extend([("RANK", self.node.to_string()), ("WORLD_SIZE", self.nodes.to_string())]);
+            // With this variable, Lightning starts no ranks. Without GPUs, its program chooses their number.
+            env.extend(self.has_gpus.then(|| ("LOCAL_RANK", String::from("0"))));
+        }
+        env.into_iter().map(env_var).collect()
     }
 
     /// Returns the environment variables shared by all ranks on this worker.
@@ -237,7 +281,25 @@ pub(super) mod tests {
             retries: 3,
             own_address: None,
             interface: None,
+            has_gpus: true,
         }
+    }
+
+    #[test]
+    fn only_a_job_that_asks_gets_a_launchers_variables() {
+        let defaults = |gang: Gang| BTreeMap::from_iter(gang.defaults());
+        for start in [Start::Ranks, Start::Torchrun, Start::Once] {
+            let env = defaults(gang(start));
+            assert!(!env.keys().any(|name| name.starts_with("PET_")));
+            assert_eq!(env.contains_key("NODE_RANK"), start == Start::Once);
+        }
+        let master = Master { address: "fd00::7".to_owned(), port: 20_001 };
+        let env = defaults(Gang { master, ..gang(Start::Launcher) });
+        assert_eq!(env["PET_RDZV_ENDPOINT"], "[fd00::7]:20001");
+        assert_eq!([&env["PET_NODE_RANK"], &env["PET_RDZV_CONF"]], ["1", "is_host=0"]);
+        assert!(!env.contains_key("RANK"));
+        let env = defaults(Gang { ranks: 1, world_size: 2, ..gang(Start::Launcher) });
+        assert_eq!([&env["RANK"], &env["WORLD_SIZE"], &env["LOCAL_RANK"]], ["1", "2", "0"]);
     }
 
     #[track_caller]

@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::agent::driver::{Work, path_text};
+use crate::agent::driver::{Work, gang::Gang, path_text};
 use crate::agent::staging::host_path;
 use crate::data::attempt_dir::{DataDir, JobStdio, Launch};
 use crate::data::settings::steps::{
@@ -16,11 +16,12 @@ use crate::data::settings::steps::{
 };
 use crate::launcher::standby;
 use crate::system::env::env_var;
+use drigs_client::api::step::NODE_DEFAULTS;
 use drigs_client::rpc::{connector::Connector, tls::Tls};
 use drigs_core::model::{
     Assignment, Collect as _, StdioFiles, Steps,
     path_pattern::PathValues,
-    submit_context::{SCRIPT, SUBMIT_DIR},
+    submit_context::{self, SCRIPT, SUBMIT_DIR, Variables},
 };
 
 /// Gives a job what it needs to start [steps](drigs_core::model::Steps): the `drigs` executable, a temporary directory and cluster
@@ -97,7 +98,11 @@ impl StepPreparer {
         ];
         let ca = dir.ca.as_ref().map(|_| (steps::TLS_CA, path_text(&visible_dir.join(steps::CA))));
         let gpus = spec.exclusive_gpu_request().map(|it| ("DRIGS_REQUESTED_GPUS", it.to_string()));
-        let env = variables.into_iter().chain(ca).chain(gpus).map(env_var).into_map();
+        let mut env = variables.into_iter().chain(ca).chain(gpus).map(env_var).into_map();
+        // The job starts its own processes, so it gets no ranks and no rendezvous address.
+        if let Some(gang) = work.gang.take() {
+            env.extend(node_defaults(&gang, &work.env)?);
+        }
 
         let is_standby = *node > 0;
         let mut wrapper = steps.wrapper.clone();
@@ -164,6 +169,20 @@ impl StepPreparer {
             .map(|(host, inside)| (path_text(&host), format!("{CONTAINER_DIR}/{inside}")))
             .into_map()
     }
+}
+
+/// Returns the variables for the network interface, and [`NODE_DEFAULTS`], without those that the job has itself. A launcher's
+/// variables are only in the latter, because a launcher that the script starts without `srun` runs on one node.
+fn node_defaults(gang: &Gang, submitted: &Variables) -> serde_json::Result<Variables> {
+    let captured = submit_context::captured(submitted).into_map();
+    let is_unset = |(name, _): &(String, String)| {
+        !submitted.contains_key(name) && !captured.contains_key(name)
+    };
+    let mut env = gang.interfaces().filter(is_unset).into_map();
+    let mut for_tasks = env.clone();
+    for_tasks.extend(gang.launcher_defaults().into_iter().filter(is_unset));
+    env.insert(NODE_DEFAULTS.to_owned(), serde_json::to_string(&for_tasks)?);
+    Ok(env)
 }
 
 /// Returns the files for the job's standard streams on this node, or `None` if there are none. Fails with a message for the user if

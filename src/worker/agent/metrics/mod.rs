@@ -1,6 +1,7 @@
 //! Measures the CPU, memory and GPU usage of the worker's attempts. A background task samples their processes, and the worker
 //! daemon adds each GPU reading. When an attempt exits, its final resource usage completes the totals.
 
+mod launchers;
 mod recording;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -18,7 +19,7 @@ use crate::system::gpu::GpuSnapshot;
 use crate::system::process::{Process, Stat};
 use crate::system::usage::{self};
 use drigs_client::spawn_blocking;
-use drigs_core::model::{AttemptId, Bytes, Collect as _, Metrics, Millis};
+use drigs_core::model::{Assignment, AttemptId, Bytes, Collect as _, Metrics, Millis};
 
 /// Records the resource usage of each attempt on this worker, until the attempt's result is reported.
 pub struct Recorder {
@@ -38,6 +39,9 @@ struct Entry {
     /// When this attempt's metrics were last sent to the leader, and how many samples they had then.
     reported: Option<(BootTime, usize)>,
     saved_at: BootTime,
+    /// Set until it has found a wrong launcher.
+    launcher_check: Option<launchers::Check>,
+    warning: Option<String>,
 }
 
 /// Maximum interval at which a running attempt's metrics are sent to the leader and saved to disk.
@@ -75,6 +79,18 @@ impl Recorder {
     pub fn insert(&self, launch: &Launch) {
         let entry = Entry::new(launch, Recording::new(BootTime::now()));
         self.entries.0.lock().insert(launch.attempt, entry);
+    }
+
+    /// Makes the samples of an inserted attempt also look for a launcher that trains more than once.
+    pub fn check_launchers(&self, assignment: &Assignment) {
+        let check = launchers::Check::of(assignment);
+        self.entries.update(assignment.attempt, |entry| entry.launcher_check = check);
+    }
+
+    /// Returns each warning about a launcher once.
+    pub fn take_warnings(&self) -> Vec<(AttemptId, String)> {
+        let mut entries = self.entries.0.lock();
+        entries.iter_mut().filter_map(|(id, entry)| Some((*id, entry.warning.take()?))).collect()
     }
 
     pub fn on_start(&self, attempt: AttemptId, shim: Process) {
@@ -173,6 +189,11 @@ impl Entries {
                 self.update(attempt, |entry| entry.recording.add_processes(BootTime::now(), usage));
             }
         }
+        for (attempt, (root, check)) in self.running(|it| it.root.zip(it.launcher_check.clone())) {
+            if let Some(text) = check.run(&all, root) {
+                self.update(attempt, |it| (it.launcher_check, it.warning) = (None, Some(text)));
+            }
+        }
     }
 
     fn save(&self, dir: &DataDir) {
@@ -210,6 +231,8 @@ impl Entry {
             is_running: false,
             reported: None,
             saved_at: BootTime::now(),
+            launcher_check: None,
+            warning: None,
         }
     }
 }

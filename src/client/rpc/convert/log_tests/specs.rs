@@ -114,9 +114,9 @@ pub(super) fn more_vram() -> Retry {
     Retry { max: 3, on: on.into(), vram_percent: Some(150), ..Retry::default() }
 }
 
-pub(super) fn torchrun() -> JobSpec {
+pub(super) fn with_launcher(launcher: Launcher) -> JobSpec {
     let distribution = full_spec().distribution.map(|mut distribution| {
-        distribution.launcher = Launcher::Torchrun;
+        distribution.launcher = launcher;
         distribution.stall_after = Some(Millis(600_000));
         distribution
     });
