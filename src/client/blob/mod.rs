@@ -51,6 +51,8 @@ pub use self::{chunk_ref::ChunkRef, format::Summary};
 pub const SNAPSHOT_ARTIFACTS: &str = ".drigs-artifacts";
 /// The directory of a checkpoint's tree that has the job's results file, in which secrets are not masked.
 pub const SNAPSHOT_RESULTS: &str = ".drigs-results";
+/// The directory of a gang's snapshot that has the files which are not restored, because it is uncertain whether they are a whole save.
+pub const SNAPSHOT_OTHER: &str = ".drigs-other";
 
 #[cfg(test)]
 mod tests;

@@ -13,6 +13,7 @@
 pub(super) mod backup;
 
 mod backend;
+mod boards;
 mod config;
 mod directory;
 mod grants;

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use drigs_client::blob::{SNAPSHOT_ARTIFACTS, SNAPSHOT_RESULTS, relative_path};
+use drigs_client::blob::{SNAPSHOT_ARTIFACTS, SNAPSHOT_OTHER, SNAPSHOT_RESULTS, relative_path};
 use drigs_core::model::{
     BlobKind, JobSpec,
     submit_context::{SCRIPT, SUBMIT_DIR, script::original_path},
@@ -44,6 +44,7 @@ impl PrivateFiles {
     }
 
     pub fn contains(&self, path: &Path) -> bool {
+        let path = path.strip_prefix(SNAPSHOT_OTHER).unwrap_or(path);
         // A worker can also run a hidden copy beside the script.
         let is_copy_of = |script: &Path| {
             let [own, name] =
@@ -75,7 +76,7 @@ mod tests {
             let env = [(SCRIPT.into(), typed.into()), (SUBMIT_DIR.into(), "/p".into())].into();
             let mut spec = JobSpec { env, ..JobSpec::default() };
             spec.remote_mut().artifacts.push(artifact.into());
-            let paths = "run.sh a/run.sh a/.drigs-1-run.sh a/model .drigs-results/results.json .drigs-artifacts/a/run.sh";
+            let paths = "run.sh a/run.sh a/.drigs-1-run.sh a/model .drigs-results/results.json .drigs-artifacts/a/run.sh .drigs-other/.drigs-artifacts/a/run.sh";
             let files = PrivateFiles::of(&spec, kind);
             Vec::from_iter(paths.split(' ').filter(|it| files.contains(Path::new(it)))).join(" ")
         };
@@ -84,7 +85,7 @@ mod tests {
             assert_eq!(private(typed, "./a/run.sh", BlobKind::Artifacts), "");
             assert_eq!(
                 private(typed, "a", BlobKind::Checkpoint),
-                ".drigs-results/results.json .drigs-artifacts/a/run.sh"
+                ".drigs-results/results.json .drigs-artifacts/a/run.sh .drigs-other/.drigs-artifacts/a/run.sh"
             );
         }
         assert_eq!(private("../run.sh", ".", BlobKind::Artifacts), "run.sh");

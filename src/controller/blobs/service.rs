@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::{
+    boards::Boards,
     config::StorageConfig,
     grants::{self, GrantedTrees},
     maintenance::Maintenance,
@@ -17,7 +18,7 @@ use super::{
     peers::Peers,
     quorum::{self, Quorum},
     shared_datasets::SharedDatasets,
-    verify::{SubmissionVerifier, Verified, verify},
+    verify::{SubmissionVerifier, Verified, verify, verify_all},
     walk,
 };
 use crate::raft::NodeId;
@@ -28,16 +29,17 @@ use crate::{
 use drigs_client::api::{
     Answer, ApiError, BlobPage, ErrorKind, MemberAction,
     blob::{
-        Blobs, ChunkHold, ChunkStore, Commit, MAX_BATCH_CHUNKS, MAX_CHUNK_SIZE, MAX_PUT_BYTES,
-        Operation, PeerRequest, Request, Response, Scope, StorageStatus, unsupported,
+        Blobs, ChunkHold, ChunkStore, Commit, Exchange, GangRoots, MAX_BATCH_CHUNKS,
+        MAX_CHUNK_SIZE, MAX_NOTE_BYTES, MAX_PUT_BYTES, Operation, PeerRequest, Request, Response,
+        Scope, StorageStatus, unsupported,
     },
 };
 use drigs_client::rpc::{
     account::current_user, blob::PeerClient, connector::Connector, dialer::Dialer,
 };
 use drigs_core::model::{
-    AttemptId, BlobChange, BlobCommit, BlobHash, BlobKey, BlobRef, Downloads, Epoch, Problem, Role,
-    Sort as _, TreeRef, UserName, WorkerId,
+    AttemptId, BlobChange, BlobCommit, BlobHash, BlobKey, BlobRef, Downloads, Epoch, GangCommit,
+    NodeTree, Problem, Role, Sort as _, TreeRef, UserName, WorkerId,
 };
 use drigs_core::scheduler::preparation;
 use drigs_core::state::{Command, State};
@@ -54,6 +56,7 @@ struct Service {
     submissions: SubmissionVerifier,
     granted: GrantedTrees,
     shared: SharedDatasets,
+    boards: Boards,
     /// The user who owns an upload if the caller authenticated with the cluster secret and named no user.
     default_user: UserName,
 }
@@ -93,6 +96,7 @@ impl Storage {
             submissions: SubmissionVerifier::default(),
             granted: GrantedTrees::default(),
             shared: SharedDatasets::default(),
+            boards: Boards::default(),
             default_user: current_user(),
         };
         Storage(Some(Arc::new(service)))
@@ -241,6 +245,18 @@ impl Service {
                 principal.require_acts_for(commit.worker)?;
                 self.send(peers.leader()?, Operation::Commit(commit)).await
             }
+            Request::CommitPart(commit) => {
+                principal.require_acts_for(commit.worker)?;
+                self.send(peers.leader()?, Operation::CommitPart(commit)).await
+            }
+            Request::CommitGang(commit) => {
+                principal.require_acts_for(commit.worker)?;
+                self.send(peers.leader()?, Operation::CommitGang(commit)).await
+            }
+            Request::Exchange(exchange) => {
+                principal.require_acts_for(exchange.worker)?;
+                self.send(peers.leader()?, Operation::Exchange(exchange)).await
+            }
             Request::Downloads { worker, attempt } => {
                 principal.require_acts_for(worker)?;
                 let (worker, ..) = self.assignment(worker, attempt).await?;
@@ -274,7 +290,12 @@ impl Service {
                 node.put(&owner, chunks, is_repair).await?
             }
             Operation::Get { owner, hash } => node.get(&owner, hash).await?,
-            Operation::Commit(commit) => self.commit(commit).boxed().await?,
+            Operation::Commit(commit) => self.commit(commit, BlobChange::Commit).boxed().await?,
+            Operation::CommitPart(commit) => {
+                self.commit(commit, BlobChange::CommitPart).boxed().await?
+            }
+            Operation::CommitGang(commit) => self.commit_gang(commit).boxed().await?,
+            Operation::Exchange(exchange) => self.exchange(exchange).boxed().await?,
             Operation::Status => {
                 Response::Status { controllers: vec![self.maintenance.status().await] }
             }
@@ -300,18 +321,56 @@ impl Service {
         })
     }
 
-    async fn commit(&self, commit: Commit) -> Result<Response, ApiError> {
+    async fn commit(
+        &self,
+        commit: Commit,
+        change: fn(BlobCommit) -> BlobChange,
+    ) -> Result<Response, ApiError> {
         let Commit { worker, attempt, kind, root, sequence, complete } = commit;
         let (worker, epoch, owner) = self.assignment(worker, attempt).await?;
         let verified = verify(&self.node, &owner, root).await?;
         let (tree, gc_epoch) = (verified.tree, verified.epoch);
         let commit =
             BlobCommit { attempt, worker, epoch, kind, tree, sequence, complete, gc_epoch };
-        let result =
-            self.node.peers.replica.propose(Command::ChangeBlobs(BlobChange::Commit(commit))).await;
+        self.propose(change(commit), vec![verified]).await
+    }
+
+    async fn commit_gang(&self, commit: GangRoots) -> Result<Response, ApiError> {
+        let GangRoots { worker, attempt, kind, roots, sequence } = commit;
+        let (worker, epoch, owner) = self.assignment(worker, attempt).await?;
+        let hashes = Vec::from_iter(roots.iter().map(|it| it.root));
+        let verified = verify_all(&self.node, &owner, &hashes).await?;
+        let trees = roots.iter().zip(&verified);
+        let trees = trees.map(|(it, verified)| NodeTree { node: it.node, tree: verified.tree });
+        let (trees, gc_epoch) = (trees.collect(), verified.first().map_or(0, |it| it.epoch));
+        let commit = GangCommit { attempt, worker, epoch, kind, trees, sequence, gc_epoch };
+        self.propose(BlobChange::CommitGang(commit), verified).await
+    }
+
+    async fn exchange(&self, exchange: Exchange) -> Result<Response, ApiError> {
+        let (Exchange { worker, attempt, note }, peers) = (exchange, &self.node.peers);
+        peers.own_term()?;
+        let (worker, ..) = self.assignment(worker, attempt).await?;
+        Ok(Response::Board(peers.replica.raft.read(|state| {
+            if let Some((node, _)) =
+                state.assigned_node(attempt, worker).filter(|_| !note.is_empty())
+            {
+                self.boards.post(attempt, node, note);
+            }
+            self.boards.read(state, attempt, peers.replica.clock.now())
+        })))
+    }
+
+    /// Proposes the commit of the `verified` trees.
+    async fn propose(
+        &self,
+        change: BlobChange,
+        verified: Vec<Verified>,
+    ) -> Result<Response, ApiError> {
+        let result = self.node.peers.replica.propose(Command::ChangeBlobs(change)).await;
         // The worker does not retry after a conflict, such as an exceeded quota.
         if result.as_ref().err().is_none_or(|error| error.kind == ErrorKind::Conflict) {
-            verified.finish_upload();
+            verified.into_iter().for_each(Verified::finish_upload);
         }
         result.map(|_| Response::Done)
     }
@@ -518,6 +577,8 @@ fn check_limits(request: &Request) -> Result<(), ApiError> {
                 && chunks.iter().all(|chunk| (1..=MAX_CHUNK_SIZE).contains(&chunk.len()))
                 && chunks.iter().map(bytes::Bytes::len).sum::<usize>() <= MAX_PUT_BYTES
         }
+        Request::Exchange(exchange) => exchange.note.len() <= MAX_NOTE_BYTES,
+        Request::CommitGang(commit) => commit.roots.len() <= MAX_BATCH_CHUNKS,
         _ => true,
     };
     fits.then_some(()).ok_or_else(|| {

@@ -131,6 +131,21 @@ pub async fn verify(
     verify_within(node, owner, root, Bytes(u64::MAX)).await
 }
 
+/// Like [`verify`], for trees that one command commits. A garbage collection that waits for the lock would block a second attempt to take
+/// it, so only the last tree keeps its guard. The first has the oldest epoch.
+pub async fn verify_all(
+    node: &Arc<Node>,
+    owner: &UserName,
+    roots: &[BlobHash],
+) -> Result<Vec<Verified>, ApiError> {
+    let mut all = Vec::<Verified>::new();
+    for root in roots {
+        all.last().inspect(|it| *it.commits.lock() = None);
+        all.push(verify(node, owner, *root).await?);
+    }
+    Ok(all)
+}
+
 /// Like [`verify`], but refuses a tree that is larger than `limit` before its chunks are listed.
 async fn verify_within(
     node: &Arc<Node>,

@@ -27,6 +27,19 @@ impl State {
         self.blobs.range(key_range(task.job, Some(kind), Some(task.index)))
     }
 
+    /// Returns the [parts](BlobKey::part) of an attempt.
+    pub(super) fn parts_of(&self, id: AttemptId) -> impl Iterator<Item = (&BlobKey, &BlobRef)> {
+        let key = |node| BlobKey::new(BlobKind::Files, id, node);
+        self.blobs.range(key(0)..=key(u32::MAX)).filter(|it| it.0.is_part())
+    }
+
+    /// Returns the [sequence](crate::model::GangCommit::sequence) of a gang's last commit of this kind, or 0.
+    #[doc(hidden)]
+    pub fn gang_sequence(&self, id: AttemptId, kind: BlobKind) -> u64 {
+        let own = self.task_blobs(id.task, kind).filter(|(key, _)| key.attempt == id.number);
+        own.map(|(_, it)| it.sequence).max().unwrap_or(0)
+    }
+
     /// Returns the latest uploads of one kind (such as logs or artifacts) for one task of a job, or for all its tasks. If a task
     /// ran several times, only its most recent run that made such an upload counts.
     pub fn latest_blobs(

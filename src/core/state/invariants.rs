@@ -47,6 +47,9 @@ impl State {
             self.blob_index, rebuilt,
             "the blob index differs from the one rebuilt from the state's blob records"
         );
+        for key in self.blobs.keys().filter(|it| it.is_part()) {
+            assert!(self.live_attempt(key.attempt_id()).is_some(), "{key:?} outlives its attempt");
+        }
         let jobs = self.blobs.keys().map(|key| key.job);
         let finished =
             jobs.filter(|id| self.jobs.get(id).is_none_or(|job| job.is_finished())).into_set();

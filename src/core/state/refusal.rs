@@ -123,4 +123,6 @@ pub enum Conflict {
         "a user can have {per_user} dataset versions, and a cluster {names} versions and former names; remove some with `drigs dataset delete`"
     )]
     TooManyDatasets { per_user: usize, names: usize },
+    #[error("another node of the job has committed its files meanwhile")]
+    StaleSnapshot,
 }

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use uuid::Uuid;
 
+use super::gang::{Board, Exchange, GangRoots};
 use super::messages::{
     Commit, Request, Response, Scope, StorageStatus, unexpected_response, unsupported,
 };
@@ -72,6 +73,26 @@ impl Blobs {
     /// Checks that all chunks of an uploaded directory are stored durably, then records the upload in the cluster state.
     pub fn commit(&self, commit: Commit) -> Pending<()> {
         self.run(Request::Commit(commit))
+    }
+
+    /// Like [`commit`](Self::commit), for a node's [part](drigs_core::model::BlobKey::part).
+    #[doc(hidden)]
+    pub fn commit_part(&self, commit: Commit) -> Pending<()> {
+        self.run(Request::CommitPart(commit))
+    }
+
+    /// Like [`commit`](Self::commit), for the trees of all nodes at once.
+    #[doc(hidden)]
+    pub fn commit_gang(&self, commit: GangRoots) -> Pending<()> {
+        self.run(Request::CommitGang(commit))
+    }
+
+    #[doc(hidden)]
+    pub fn exchange(&self, exchange: Exchange) -> Pending<Board> {
+        self.query(Request::Exchange(exchange), |response| match response {
+            Response::Board(board) => Some(board),
+            _ => None,
+        })
     }
 
     /// Returns the inputs and checkpoint that a worker must fetch before it starts an attempt.

@@ -5,6 +5,7 @@ use std::{fmt::Display, time::Duration};
 use serde::Serialize;
 use uuid::Uuid;
 
+use super::gang::{Board, Exchange, GangRoots};
 use crate::api::error::{ApiError, ErrorKind, ErrorReason};
 use drigs_core::model::{AttemptId, BlobHash, BlobKind, Bytes, Downloads, JobId, UserName};
 
@@ -82,6 +83,9 @@ pub enum Request {
     Status,
     Collect { discard_uploads: bool },
     Pause { id: u64, paused: bool },
+    Exchange(Exchange),
+    CommitPart(Commit),
+    CommitGang(GangRoots),
 }
 
 /// A blob storage request from one controller to another.
@@ -131,6 +135,9 @@ pub enum Operation {
     AdvanceEpoch,
     /// Fails unless the receiving controller has the same `--storage` setting as the sender.
     CheckLocation,
+    Exchange(Exchange),
+    CommitPart(Commit),
+    CommitGang(GangRoots),
 }
 
 /// How to protect a stored chunk from garbage collection while no job refers to it.
@@ -159,6 +166,7 @@ pub enum Response {
         controllers: Vec<StorageStatus>,
     },
     LogIndex(u64),
+    Board(Board),
 }
 
 /// Whether `error` means that an upload was refused because of a size limit or too little free disk space.

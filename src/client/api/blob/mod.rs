@@ -1,10 +1,12 @@
 //! The interface of blob storage, which holds uploaded files, artifacts, checkpoints and logs as content-addressed chunks.
 
+mod gang;
 mod handle;
 #[cfg(any(test, feature = "testing", fuzzing))]
 mod memory;
 mod messages;
 
+pub use self::gang::{Board, Exchange, GangRoots, MAX_NOTE_BYTES, NodeRoot, Peer};
 pub use self::handle::{Blobs, ChunkStore};
 #[cfg(any(test, feature = "testing", fuzzing))]
 pub use self::memory::MemoryStore;

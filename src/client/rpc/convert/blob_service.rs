@@ -1,7 +1,8 @@
 //! Protobuf conversions for the messages in `blob.proto`, which upload and download job files.
 
 use crate::api::blob::{
-    ChunkHold, Commit, Operation, PeerRequest, Request, Response, Scope, StorageStatus,
+    Board, ChunkHold, Commit, Exchange, GangRoots, NodeRoot, Operation, Peer, PeerRequest, Request,
+    Response, Scope, StorageStatus,
 };
 use crate::rpc::{
     convert::wire::{Malformed, Wire},
@@ -22,6 +23,11 @@ impl Wire<proto::blob_scope::User> for Option<UserName> {
 oneof!(Scope <=> blob_scope::Kind { User(user), Job(job), Attempt { worker, attempt }, Dataset { worker, attempt, index } });
 wrapper!(Scope => BlobScope.kind);
 message!(Commit <=> TreeCommit { worker, attempt, kind, root, sequence, complete });
+message!(Exchange <=> NoteExchange { worker, attempt, note });
+message!(Board <=> GangBoard { peers, snapshot, snapshot_sequence, artifacts_sequence, now: now_ms });
+message!(Peer <=> GangPeer { note, has_ended, has_succeeded, checkpoint_part, artifacts_part, age: age_ms });
+message!(NodeRoot <=> NodeRoot { node, root });
+message!(GangRoots <=> GangRoots { worker, attempt, kind, roots, sequence });
 
 oneof!(Request <=> blob_request::Kind {
     Missing { scope, hashes },
@@ -32,6 +38,9 @@ oneof!(Request <=> blob_request::Kind {
     Status(),
     Collect { discard_uploads },
     Pause { id, paused },
+    Exchange(exchange),
+    CommitPart(commit),
+    CommitGang(commit),
 });
 wrapper!(Request => BlobRequest.kind);
 
@@ -42,6 +51,7 @@ oneof!(Response <=> blob_response::Kind {
     Downloads(downloads),
     Status { controllers },
     LogIndex(index),
+    Board(board),
 });
 wrapper!(Response => BlobResponse.kind);
 message!(StorageStatus <=> StorageStatus {
@@ -60,5 +70,8 @@ oneof!(Operation <=> blob_peer_request::Operation {
     ReadIndex(),
     AdvanceEpoch(),
     CheckLocation(),
+    Exchange(exchange),
+    CommitPart(commit),
+    CommitGang(commit),
 });
 message!(PeerRequest <=> BlobPeerRequest { cluster_id, to, location, operation });

@@ -4,8 +4,8 @@ use super::wire::{Malformed, Wire, invalid};
 use crate::rpc::proto;
 use drigs_core::model::{
     BlobChange, BlobCommit, BlobHash, BlobKey, BlobKind, BlobRef, Bytes, Capabilities, Downloads,
-    GpuRules, Input, InputTree, Remote, Resume, SecretChange, SecretId, Service, Setting, Settings,
-    TreeRef, UserName, is_default,
+    GangCommit, GpuRules, Input, InputTree, NodeTree, Remote, Resume, SecretChange, SecretId,
+    Service, Setting, Settings, TreeRef, UserName, is_default,
 };
 
 message!(Remote <=> Remote in "remote." {
@@ -33,12 +33,18 @@ message!(InputTree <=> InputTree in "input." { job, tree, path, directory });
 message!(BlobCommit <=> blob_change::Commit in "commit." {
     attempt, worker, epoch, kind, tree, sequence, complete, gc_epoch,
 });
+message!(GangCommit <=> blob_change::CommitGang in "commit." {
+    attempt, worker, epoch, kind, trees, sequence, gc_epoch,
+});
+message!(NodeTree <=> blob_change::NodeTree { node, tree });
 wrapper!(BlobChange => BlobChange.kind);
 oneof!(BlobChange <=> blob_change::Kind {
     Commit(commit),
     Delete { job, kind },
     Expire { job },
     AdvanceGcEpoch { from },
+    CommitPart(commit),
+    CommitGang(commit),
 });
 
 message!(SecretId <=> secret_change::Id { user, name });

@@ -23,8 +23,8 @@ pub fn list(state: &State, filter: &BlobFilter) -> Result<BlobPage, ApiError> {
         })
     };
     let kinds = BlobKind::ALL.into_iter().filter(|it| kind.is_none_or(|kind| kind == *it));
-    let mut found =
-        kinds.flat_map(of_kind).map(|(key, blob)| BlobView { key: *key, blob: blob.clone() });
+    let uploads = kinds.flat_map(of_kind).filter(|(key, _)| !key.is_part());
+    let mut found = uploads.map(|(key, blob)| BlobView { key: *key, blob: blob.clone() });
     let blobs: Vec<BlobView> =
         found.by_ref().take(limit.clamp(1, MAX_PAGE_SIZE) as usize).collect();
     let next = found.next().and(blobs.last()).map(|last| last.key);

@@ -99,6 +99,28 @@ pub struct BlobCommit {
     pub gc_epoch: u64,
 }
 
+/// A request to record the snapshot or the artifacts of a gang, which have a tree for each node. A snapshot replaces all trees of the
+/// task's previous one. Artifacts replace those of the same attempt and nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GangCommit {
+    pub attempt: AttemptId,
+    pub worker: WorkerId,
+    pub epoch: Epoch,
+    pub kind: BlobKind,
+    pub trees: Vec<NodeTree>,
+    /// Counts the attempt's commits of this kind from 1. The trees derive from those of the previous commit, so any other number is
+    /// rejected.
+    pub sequence: u64,
+    /// See [`BlobCommit::gc_epoch`].
+    pub gc_epoch: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeTree {
+    pub node: u32,
+    pub tree: TreeRef,
+}
+
 /// A Raft command that changes the records of what jobs have uploaded to the blob store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BlobChange {
@@ -119,14 +141,19 @@ pub enum BlobChange {
     AdvanceGcEpoch {
         from: u64,
     },
+    /// Records a node's [part](BlobKey::part).
+    #[doc(hidden)]
+    CommitPart(BlobCommit),
+    #[doc(hidden)]
+    CommitGang(GangCommit),
 }
 
 /// The stored data that a worker downloads before it starts an attempt, in addition to the job's own files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Downloads {
     pub inputs: Vec<InputTree>,
-    /// The checkpoints from which the task resumes: the latest one that each of its nodes saved. The checkpoint for this worker's
-    /// node comes first, and the others follow in node order.
+    /// The trees of the snapshot from which the task resumes. That of this worker's node comes first, and the others follow in
+    /// node order.
     pub checkpoints: Vec<TreeRef>,
 }
 
@@ -193,6 +220,21 @@ impl BlobKey {
     /// Returns the key of the files that were submitted with `job`.
     pub fn files(job: JobId) -> BlobKey {
         BlobKey { job, kind: BlobKind::Files, task: 0, attempt: 0, node: 0 }
+    }
+
+    /// Returns the key of a *part*: what a node of a gang contributes to the attempt's last snapshot or to its artifacts. It is kept
+    /// until the attempt ends, so that the node need not wait for the others. Returns `None` for any other `kind`.
+    ///
+    /// Parts use keys that the submitted files leave free, so no query for checkpoints or artifacts finds them.
+    #[doc(hidden)]
+    pub fn part(kind: BlobKind, attempt: AttemptId, node: u32) -> Option<BlobKey> {
+        let slot = [BlobKind::Artifacts, BlobKind::Checkpoint].iter().position(|it| *it == kind)?;
+        Some(BlobKey::new(BlobKind::Files, attempt, 2 * node + slot as u32))
+    }
+
+    #[doc(hidden)]
+    pub fn is_part(&self) -> bool {
+        self.kind == BlobKind::Files && self.attempt > 0
     }
 
     pub fn attempt_id(&self) -> AttemptId {

@@ -84,7 +84,7 @@ impl Active<'_> {
         let late = Vec::from_iter(attempt.late_parts().map(|part| &part.slice.worker));
         let is_awaited = attempt.parts.iter().any(|part| part.progress.is_some());
         (is_awaited && attempt.stop.is_none() && !late.is_empty()).then(|| {
-            let names = names(self.state, late.into_iter());
+            let names = names(self.state, late);
             format!("{id} waits for {names}; its command starts when all its nodes are ready")
         })
     }

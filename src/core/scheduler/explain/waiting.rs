@@ -49,7 +49,7 @@ impl Waiting<'_> {
         let is_old = |it: &Worker| !it.capabilities.contains(Capabilities::GANGS);
         let old = self.state.workers.iter().filter(|(_, it)| is_old(it) && class.admits(it));
         let old = Vec::from_iter(old.map(|(id, _)| id));
-        let names = (!old.is_empty()).then(|| names(self.state, old.into_iter()))?;
+        let names = (!old.is_empty()).then(|| names(self.state, old))?;
         let effect = if is_only_cause { "waits for" } else { "may start sooner after" };
         Some(format!(
             "the job {effect} a DRIGS upgrade on {names}, to support {}",

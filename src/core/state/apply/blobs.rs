@@ -1,6 +1,8 @@
 //! Commands that record and delete uploads in the blob store.
 
-use crate::level::{OUTPUT_DELETION, OVERLAP_LEVEL, PROTECTION_LEVEL, WORKER_FAULTS_LEVEL};
+use crate::level::{
+    COORDINATED_GANGS, OUTPUT_DELETION, OVERLAP_LEVEL, PROTECTION_LEVEL, WORKER_FAULTS_LEVEL,
+};
 use crate::model::{
     BlobChange, BlobCommit, BlobKey, BlobKind, BlobRef, Bytes, EventKind, Hold, JobId, Note,
     TreeRef, UserName,
@@ -20,6 +22,8 @@ impl State {
     pub(super) fn change_blobs(&mut self, change: BlobChange) -> Outcome {
         match change {
             BlobChange::Commit(commit) => self.commit_blob(commit)?,
+            BlobChange::CommitPart(commit) => self.commit_part(commit)?,
+            BlobChange::CommitGang(commit) => self.commit_gang(commit)?,
             BlobChange::Delete { job, kind } => {
                 self.check_deletable(job, kind)?;
                 self.delete_blobs(job, kind);
@@ -82,15 +86,32 @@ impl State {
             key,
             BlobRef { owner, tree, at: self.now(), sequence, complete, array, worker },
         );
-        if kind == BlobKind::Checkpoint && self.job(key.job)?.spec.remote().resume.is_some() {
+        // An attempt on fewer nodes than the last has restored the files of all of them.
+        let is_alone = self.counters.feature_level >= COORDINATED_GANGS
+            && self.live_attempt(attempt).is_some_and(|it| it.parts.len() == 1);
+        if kind == BlobKind::Checkpoint && is_alone {
+            let others =
+                self.task_blobs(attempt.task, kind).map(|it| *it.0).filter(|it| *it != key);
+            Vec::from_iter(others).into_iter().for_each(|it| self.delete_blob(it));
+        } else if kind == BlobKind::Checkpoint && self.job(key.job)?.spec.remote().resume.is_some()
+        {
             self.drop_unused_copies(attempt.task);
         }
-        let hold = self.job(key.job)?.hold.as_ref();
+        self.end_hold_for_room(key.job, kind)
+    }
+
+    /// Releases a job that was [held](Hold::FOR_ROOM) until the store had room for its artifacts, after an upload of this `kind`.
+    pub(super) fn end_hold_for_room(
+        &mut self,
+        job: JobId,
+        kind: BlobKind,
+    ) -> Result<(), Rejection> {
+        let hold = self.job(job)?.hold.as_ref();
         if kind == BlobKind::Artifacts
             && self.counters.feature_level >= PROTECTION_LEVEL
             && hold.is_some_and(|it| it.by.as_str() == Hold::FOR_ROOM)
         {
-            self.release_job(key.job)?;
+            self.release_job(job)?;
         }
         Ok(())
     }

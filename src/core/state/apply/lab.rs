@@ -28,6 +28,7 @@ impl Command {
         match self {
             Command::HoldJob { by, .. } => by.as_str() != Hold::FOR_ROOM,
             Command::ChangeBlobs(BlobChange::Commit(it)) => it.kind != BlobKind::Log,
+            Command::ChangeBlobs(BlobChange::CommitGang(_)) => true,
             Command::SubmitJob(_)
             | Command::SubmitJobWithFiles { .. }
             | Command::CancelTasks { .. }
@@ -77,7 +78,7 @@ impl State {
     pub fn is_automatic(&self, write: &Command) -> bool {
         match write {
             _ if self.counters.feature_level < REQUESTS_LEVEL => false,
-            Command::ChangeBlobs(BlobChange::Commit(_)) => true,
+            Command::ChangeBlobs(BlobChange::Commit(_) | BlobChange::CommitGang(_)) => true,
             Command::ReleaseJob { job } => {
                 let hold = self.jobs.get(job).and_then(|it| it.hold.as_ref());
                 hold.is_some_and(|it| it.by.as_str() == Hold::FOR_ROOM)

@@ -29,8 +29,7 @@ impl State {
         }
     }
 
-    /// Deletes the copied checkpoints of the nodes that `task` lacks. No attempt would replace them, and a restore goes back to
-    /// the newest step that all nodes have.
+    /// Deletes the copied checkpoints of the nodes that `task` lacks, after a commit by an attempt whose nodes are not coordinated.
     pub(super) fn drop_unused_copies(&mut self, task: TaskId) {
         let attempt = self.tasks.get(&task).and_then(|it| it.attempt());
         let nodes = attempt.map_or(u32::MAX, |it| it.parts.len() as u32);

@@ -79,3 +79,47 @@ fn fewer_nodes_do_not_keep_the_checkpoints_of_the_others() {
     accept(&mut world, "blob checkpoint 2.0.1 z 3M");
     assert_eq!((checkpoints(&world, 1).len(), checkpoints(&world, 2)), (2, vec![(0, 3)]));
 }
+
+/// Returns a cluster in which attempt 1.0.1 of ann runs on two nodes.
+fn gang() -> World {
+    let mut world = World::default();
+    accept(&mut world, "level 27; worker a capable; worker b capable");
+    accept(&mut world, "job j user ann nodes 2; place 1.0 on a on b");
+    world
+}
+
+#[test]
+fn a_gangs_snapshot_replaces_the_whole_previous_one_and_only_that() {
+    let mut world = gang();
+    accept(&mut world, "blob gang checkpoint 1.0.1 a 1M and b 2M on a seq 1");
+    accept(&mut world, "blob gang checkpoint 1.0.1 a 1M and b 2M on a seq 1");
+    for sequence in [1, 3] {
+        let late = format!("blob gang checkpoint 1.0.1 c 3M and d 4M on b seq {sequence}");
+        reject(&mut world, &late, "another node");
+    }
+    assert_eq!(checkpoints(&world, 1), [(0, 1), (0, 2)]);
+    accept(&mut world, "blob gang checkpoint 1.0.1 e 5M on b seq 2");
+    assert_eq!(checkpoints(&world, 1), [(0, 5)]);
+    accept(&mut world, "blob gang artifacts 1.0.1 f 1M and g 1M on a seq 1");
+    accept(&mut world, "blob gang artifacts 1.0.1 h 1M on a seq 2");
+    assert_eq!(world.state.blobs_of(JobId(1), Some(BlobKind::Artifacts)).count(), 2);
+}
+
+#[test]
+fn a_part_outlives_its_node_but_not_its_attempt() {
+    let mut world = gang();
+    accept(&mut world, "blob part checkpoint 1.0.1 x 1M on b; blob part artifacts 1.0.1 y 2M on b");
+    accept(&mut world, "end 1.0.1 on b ok");
+    assert_eq!((world.state.blobs.len(), checkpoints(&world, 1)), (2, Vec::new()));
+    accept(&mut world, "job next user ann; blob gang checkpoint 1.0.1 z 3M on a seq 1");
+    accept(&mut world, "end 1.0.1 on a ok");
+    assert_eq!((world.state.blobs.len(), checkpoints(&world, 1)), (1, vec![(0, 3)]));
+}
+
+#[test]
+fn a_snapshot_of_one_node_replaces_that_of_several() {
+    let mut world = gang();
+    accept(&mut world, "blob gang checkpoint 1.0.1 a 1M and b 2M on a seq 1");
+    accept(&mut world, "job new user ann resume 1; place 2.0 on a; blob checkpoint 2.0.1 z 3M");
+    assert_eq!((checkpoints(&world, 1).len(), checkpoints(&world, 2)), (2, vec![(0, 3)]));
+}

@@ -13,9 +13,12 @@ pub use crate::system::env::is_inherited;
 use crate::system::env::{JOB_USER, LIBRARY_PATH, SERVICE_PORT, SERVICE_PREFIX, env_var, is_proxy};
 use crate::system::{account::Account, env::NONCE};
 use drigs_core::model::{
-    Collect as _, GpuUuid, TaskId,
+    Collect as _, GpuUuid, Millis, TaskId,
     submit_context::{self, RESOLVED_AT_START, SUBMIT_DIR},
 };
+
+/// By default, `torchrun` kills its ranks this long after a stop signal.
+const TORCHRUN_SHUTDOWN_TIMEOUT: Millis = Millis::from_secs(30);
 
 /// Builds the settings with which a job starts as a native process. Its environment is based on the agent's. One added variable
 /// holds a random value, by which the job's processes can be found later.
@@ -100,6 +103,10 @@ fn environment(
         .into_map();
     if work.steps.is_none() {
         env.extend(defaults(work));
+    }
+    if work.limits.grace > TORCHRUN_SHUTDOWN_TIMEOUT {
+        let seconds = work.limits.grace.0.div_ceil(1000);
+        env.extend([env_var(("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", seconds.to_string()))]);
     }
     for (name, value) in captured {
         let value = match env.get(&name) {

@@ -178,8 +178,6 @@ impl LaunchBuilder {
             driver::project::plan(&self.dir, assignment, &owners, in_apptainer, &mut work);
         let portion = work.gang.as_ref().map(gang::Gang::portion);
         if let Some(steps) = &spec.batch().steps {
-            // The job starts its own processes, so it gets no ranks and no rendezvous address.
-            work.gang = None;
             let controllers = staged.map(|it| it.controllers.as_slice()).unwrap_or_default();
             let prepared = self.steps.prepare(&mut work, assignment, steps, controllers);
             prepared.map_err(|error| {
@@ -250,7 +248,7 @@ impl LaunchBuilder {
             let text = staged.checkpoint_notices.join("\n").replace('\0', "");
             launch.env.insert(checkpoints::NOTICES.to_owned(), text);
         }
-        if container.is_none() && work.gang.is_some() {
+        if container.is_none() && portion.is_some() {
             nccl::mark_default(&mut launch.env, &work.env);
         }
         launch.portion = portion;

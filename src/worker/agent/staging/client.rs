@@ -21,7 +21,7 @@ use super::cache::Cache;
 use crate::system::clock::BootTime;
 use drigs_client::api::{
     Answer, ApiError, ErrorKind, SecretValue,
-    blob::{Blobs, ChunkStore, Commit, Scope},
+    blob::{Blobs, Board, ChunkStore, Commit, Exchange, GangRoots, NodeRoot, Scope},
 };
 use drigs_client::blob;
 use drigs_client::rpc::{self, dialer::Dialer};
@@ -105,6 +105,28 @@ impl Client {
         self.retry(move |it, attempt| {
             let worker = it.worker;
             it.blobs.commit(Commit { worker, attempt, kind, root, sequence, complete })
+        })
+    }
+
+    /// Like [`commit`](Self::commit), for this node's [part](drigs_core::model::BlobKey::part).
+    pub fn commit_part(&self, kind: BlobKind, root: BlobHash) -> Answer<()> {
+        let sequence = BootTime::now().0;
+        self.retry(move |it, attempt| {
+            let worker = it.worker;
+            it.blobs.commit_part(Commit { worker, attempt, kind, root, sequence, complete: true })
+        })
+    }
+
+    pub fn commit_gang(&self, kind: BlobKind, roots: Vec<NodeRoot>, sequence: u64) -> Answer<()> {
+        self.retry(move |it, attempt| {
+            let (worker, roots) = (it.worker, roots.clone());
+            it.blobs.commit_gang(GangRoots { worker, attempt, kind, roots, sequence })
+        })
+    }
+
+    pub fn exchange(&self, note: Bytes) -> Answer<Board> {
+        self.retry(move |it, attempt| {
+            it.blobs.exchange(Exchange { worker: it.worker, attempt, note: note.clone() })
         })
     }
 

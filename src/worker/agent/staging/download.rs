@@ -18,7 +18,7 @@ use tokio::{sync::oneshot, task::JoinHandle};
 
 use super::{
     cache::Cache,
-    checkpoint::{self, Output, Setup, TaskDir},
+    checkpoint::{self, Output, Ownership, Setup, TaskDir},
     client::{Client, is_store_failure},
     datasets::{self, DatasetDownload},
     fills::Fills,
@@ -227,15 +227,16 @@ impl Download {
             let extracted = Box::pin(self.fetch_files(files, &draft, owner));
             extracted.await.context("cannot download the job's files")?;
         }
-        let mut checkpoint_notices = Vec::new();
+        let (mut checkpoint_notices, mut ownership) = (Vec::new(), Ownership::default());
         if !remote.inputs.is_empty() || remote.checkpoint_sync {
             let snapshots = self.fetch_inputs(&plan, &draft, &self.store(owner)).await?;
             if let Some(path) = plan.checkpoint_dir.clone() {
                 let results_file =
                     data::results::path(&draft.target, spec.uses_container() || account.is_some());
-                if let Some(own) = snapshots.first() {
+                // This node's own version of a file is written last.
+                for tree in snapshots.iter().rev() {
                     let restored =
-                        Box::pin(self.restore_outputs(owner, *own, &plan, &draft, &results_file));
+                        Box::pin(self.restore_outputs(owner, *tree, &plan, &draft, &results_file));
                     let context = "cannot restore the artifacts and results of the earlier attempt";
                     match restored.await.map_err(|error| explain_denial(error, &plan)) {
                         // The job can still resume from its checkpoint.
@@ -247,17 +248,26 @@ impl Download {
                 }
                 (setup.results_file, setup.interval) =
                     (Some(results_file), spec.checkpoint.as_ref().map(|it| it.interval));
+                setup.is_gang = plan.is_coordinated;
                 let (store, enter) = (self.store(owner), draft.clone().checkpoint_opener(path));
                 let restored = checkpoint::restore(&store, &snapshots, enter, is_new, &mut setup);
                 checkpoint_notices.extend(
                     restored.await.context("cannot restore the job's checkpoint directory")?,
                 );
+                if plan.is_coordinated {
+                    let read = Box::pin(Ownership::read(&store, &snapshots, &plan)).await;
+                    ownership = read.context("cannot read the job's checkpoint")?;
+                    setup.restored.retain(|it| ownership.has_share_of(it));
+                }
                 let draft = draft.clone();
                 let written = spawn_blocking(move || setup.write(&draft.path)).await?;
                 written.with_context(unwritable)?;
             }
         }
         let dataset_locks = self.fetch_datasets(&draft).await?;
+        if plan.is_coordinated && plan.has_results() {
+            Box::pin(record_given(ownership, &plan, &draft)).await.with_context(unwritable)?;
+        }
         let controllers = dialer.as_ref().map(Dialer::addresses).unwrap_or_default();
         Ok(Staged {
             plan,
@@ -486,6 +496,22 @@ impl Draft {
             Err(_) => user::open_dir(path).inspect(|it| self.shortfall.set_destination(Some(it))),
         }
     }
+}
+
+/// Records the files with which a node of a gang begins, so that it can tell them from those that it writes.
+async fn record_given(ownership: Ownership, plan: &Plan, draft: &Arc<Draft>) -> anyhow::Result<()> {
+    let (plan, own) = (plan.clone(), draft.clone());
+    let list = move || {
+        // The draft must be opened before the thread has the rights of the job's user.
+        let top = user::open_dir(&own.path)?;
+        user::switch_thread(own.account.as_ref())?;
+        Ok(ownership.list_given(&plan, &|path| match path.strip_prefix(own.target.path()) {
+            Ok(below) => top.open_dir(below).ok(),
+            Err(_) => user::open_dir(path).ok(),
+        }))
+    };
+    let (given, draft) = (blob::on_thread(list).await?, draft.clone());
+    Ok(spawn_blocking(move || given.write(&draft.path)).await??)
 }
 
 /// Whether the job's files and missing datasets leave half of the spare disk space to the running jobs. Blocks.

@@ -39,6 +39,9 @@ pub struct Plan {
     /// This worker's index among the attempt's nodes.
     pub node: u32,
     pub nodes: u32,
+    /// Whether the nodes store one snapshot and one set of artifacts together.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_coordinated: bool,
 }
 
 /// The directories of an attempt as the job sees them.
@@ -128,6 +131,7 @@ impl Plan {
             checkpoint_dir: None,
             node: *node,
             nodes: *nodes,
+            is_coordinated: assignment.is_coordinated,
         };
         let mut directories = Directories { is_private, ..Directories::default() };
         if remote.checkpoint_sync {

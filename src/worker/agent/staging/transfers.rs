@@ -178,6 +178,7 @@ impl Transfers {
             cache: self.cache.clone(),
             captured: self.captured.0.clone(),
             has_results,
+            observer: None,
         };
         let (exit, exited) = oneshot::channel();
         let task = self.tasks.spawn(async move {

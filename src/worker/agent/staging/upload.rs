@@ -43,6 +43,8 @@ pub struct Upload {
     pub cache: Arc<Cache>,
     /// Gets the attempt once its results are [captured](capture).
     pub captured: mpsc::UnboundedSender<AttemptId>,
+    /// Set at the start, if the attempt's nodes store their results together.
+    pub observer: Option<checkpoint::Observer>,
 }
 
 /// The attempts whose artifacts wait for room in the store.
@@ -98,8 +100,15 @@ impl Upload {
         let mut log = log::Uploader::new(self.client.clone(), dir.clone(), self.budget.clone());
         let (owner, has_gpus) = prepared.unwrap_or_default();
         self.client.keep_in = owner.map(|it| (self.cache.clone(), it));
+        if let Some(plan) = plan.clone().filter(|it| it.is_coordinated) {
+            let dir = dir.clone();
+            self.observer =
+                spawn_blocking(move || checkpoint::Observer::start(&dir, &plan)).await.ok();
+        }
+        let (client, observer) = (&self.client, self.observer.clone());
         let mut checkpoints =
-            checkpoint::Uploader::new(&self.client, plan.clone(), &self.data_dir, started).await;
+            checkpoint::Uploader::new(client, plan.clone(), &self.data_dir, started, observer)
+                .await;
         let sync = async {
             if let Some(checkpoints) = &mut checkpoints {
                 Box::pin(checkpoints.run()).await;
@@ -264,8 +273,13 @@ impl Upload {
     async fn try_store_artifacts(&self, plan: Plan) -> blob::Result<Walked> {
         let attempt = self.client.attempt;
         let dir = self.data_dir.attempt(attempt);
-        let fill = move |sink: &mut dyn Sink| capture::read(&dir, plan, sink);
+        let own = plan.clone();
+        let fill = move |sink: &mut dyn Sink| capture::read(&dir, own, sink);
         info!(%attempt, "uploading artifacts");
+        if let Some(observer) = &self.observer {
+            return Box::pin(checkpoint::store_gang_artifacts(&self.client, observer, &plan, fill))
+                .await;
+        }
         let (summary, walked) =
             blob::upload(&self.client.store(), &Progress::default(), fill).await?;
         self.client.commit(BlobKind::Artifacts, summary.root, true).await?;

@@ -5,6 +5,10 @@ use std::{collections::BTreeMap, ffi::OsString, path::Path, time::SystemTime};
 use futures::TryStreamExt as _;
 use serde::{Deserialize, Serialize};
 
+use super::{
+    changes::{Changes, Micros, PathId},
+    verdict::{History, Status},
+};
 use crate::data::checkpoint_dir::names::step;
 use drigs_client::blob::{self, Entry, Kind, Sink, Tree};
 use drigs_core::model::is_default;
@@ -39,6 +43,26 @@ pub struct Manifest {
     pub output_attributes: Vec<(SystemTime, u32)>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub node: u32,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub gang: Option<Box<Gang>>,
+}
+
+/// What the nodes of a coordinated attempt add to a tree of their snapshot, or to a [part](drigs_core::model::BlobKey::part).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Gang {
+    /// The attempt to which the changes and the history refer. Empty in a part.
+    pub attempt: String,
+    pub changes: Changes,
+    /// Only in a part.
+    pub status: Option<Status>,
+    pub history: History,
+    /// The versions of this node's files that other nodes have deleted. It need not upload them again.
+    pub obsolete: Vec<(PathId, Micros)>,
+    /// Why [`SNAPSHOT_OTHER`](blob::SNAPSHOT_OTHER) is there, as a warning for the restore.
+    pub doubt: Option<String>,
+    /// Whether the files to restore are still those that an attempt without coordination stored.
+    pub is_released: bool,
 }
 
 /// Where a job sees its checkpoint directory.
@@ -68,6 +92,19 @@ impl Manifest {
         }
         let kind = Kind::File { size: json.len() as u64, executable: false };
         sink.add(&Entry { path: FILE.into(), kind }, &mut json.as_slice())
+    }
+
+    pub fn add_link(&mut self, path: &Path, target: &Path) {
+        let plain = |path: &Path| path.to_str().filter(|it| !it.contains('/')).map(str::to_owned);
+        match plain(path).zip(plain(target)) {
+            Some((name, target)) => _ = self.links.insert(name, target),
+            None => self.other_links.push((path.into(), target.into())),
+        }
+    }
+
+    /// Whether the node stored this tree without regard to the others, as all did until release 0.6.0.
+    pub fn is_released(&self) -> bool {
+        self.gang.as_ref().is_none_or(|it| it.is_released)
     }
 
     /// Returns the training steps in the names of the entries, newest first.

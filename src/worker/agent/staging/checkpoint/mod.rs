@@ -3,6 +3,9 @@
 mod budget;
 mod busy;
 mod capture;
+mod changes;
+mod gang;
+mod given;
 mod location;
 mod manifest;
 mod outputs;
@@ -10,9 +13,12 @@ mod restore;
 mod scan;
 mod select;
 mod send;
+mod source;
 mod upload;
+mod verdict;
 
 pub use self::{
+    gang::{Observer, Ownership, store_artifacts as store_gang_artifacts},
     location::{Setup, TaskDir, sweep},
     outputs::{Output, restore as restore_outputs},
     restore::{Enter, restore},

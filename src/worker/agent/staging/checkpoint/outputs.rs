@@ -69,8 +69,27 @@ impl Output {
     }
 }
 
+/// Lists the artifacts without the checkpoint directory, which has its own rules.
 fn list_artifacts(plan: &Plan, path: &Path) -> blob::Result<(Dir, Listing)> {
     let top = WorkingDir::open(path, plan.alias.clone())?;
+    let mut listing = list_named(plan, &top)?;
+    if let Some(inner) = inner_checkpoint_dir(plan, &top) {
+        listing.remove_files(
+            &listing.files().map(|it| it.0).filter(|it| it.starts_with(&inner)).cloned().into_set(),
+        );
+        listing.directories.retain(|it, _| !it.starts_with(&inner));
+        listing.links.retain(|it, _| !it.starts_with(&inner));
+    }
+    Ok((top.dir, listing))
+}
+
+/// Returns the path of the checkpoint directory in the working directory, if it is there.
+pub fn inner_checkpoint_dir(plan: &Plan, top: &WorkingDir) -> Option<PathBuf> {
+    top.root().resolve(plan.checkpoint_dir.as_deref()?).ok().flatten()
+}
+
+/// Lists everything that `--artifacts` names.
+pub fn list_named(plan: &Plan, top: &WorkingDir) -> blob::Result<Listing> {
     let (root, mut paths) = (top.root(), Vec::new());
     let resolve = |path: &Path| root.resolve(path).ok().flatten();
     for pattern in &plan.artifacts {
@@ -88,25 +107,19 @@ fn list_artifacts(plan: &Plan, path: &Path) -> blob::Result<(Dir, Listing)> {
     } else {
         Listing::read_below(&top.dir, paths)
     };
-    let mut listing = listed.map_err(io_error("read", path))?;
-    // The checkpoint directory has its own rules.
-    if let Some(inner) = plan.checkpoint_dir.as_deref().and_then(resolve) {
-        listing.remove_files(
-            &listing.files().map(|it| it.0).filter(|it| it.starts_with(&inner)).cloned().into_set(),
-        );
-        listing.directories.retain(|it, _| !it.starts_with(&inner));
-        listing.links.retain(|it, _| !it.starts_with(&inner));
-    }
+    let mut listing =
+        listed.map_err(io_error("read", plan.working_dir.clone().unwrap_or_default()))?;
     listing.entries.retain(|it| it.all_files().next().is_some());
     for (link, target) in listing.links.iter_mut().filter(|(_, it)| it.is_absolute()) {
         if let Some(inside) = resolve(target) {
             *target = blob::link_target(&link.with_file_name(""), &inside);
         }
     }
-    Ok((top.dir, listing))
+    Ok(listing)
 }
 
-/// Writes an output from the snapshot of `node` into the directory that `enter` opens. `is_new` says that the attempt has created it.
+/// Writes an output from one tree of a snapshot into the directory that `enter` opens. `is_new` says that the attempt has created it.
+/// Only the results of the same `node` are written.
 pub async fn restore(
     store: &Arc<dyn ChunkStore>,
     stored: TreeRef,
@@ -125,7 +138,7 @@ pub async fn restore(
             attributes.extend(all.next().filter(|_| path.starts_with(prefix)));
         }
     }
-    if manifest.node != node || attributes.is_empty() {
+    if (output == Output::Results && manifest.node != node) || attributes.is_empty() {
         return Ok(());
     }
     let write = move |download: blob::Download| {

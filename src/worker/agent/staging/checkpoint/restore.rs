@@ -29,10 +29,11 @@ const MAX_NOTICE_CHARS: usize = 2000;
 /// A function that switches the calling thread to the job's user, and opens the checkpoint directory.
 pub type Enter = Arc<dyn Fn() -> blob::Result<Dir> + Send + Sync>;
 
-/// Downloads a task's snapshot into its checkpoint directory, and returns messages for the job's output. `stored` has one snapshot
-/// per node; if several contain the same file, the first wins.
+/// Downloads a task's snapshot into its checkpoint directory, and returns messages for the job's output. `stored` has one tree
+/// for each node; if several contain the same file, the first wins.
 ///
-/// Unless `is_new` says that the directory was just created, it may hold newer checkpoints from an earlier attempt. Those are kept.
+/// Unless `is_new` says that the directory was just created, it may hold newer checkpoints from an earlier attempt. Those are kept,
+/// unless they are only one node's share.
 pub async fn restore(
     store: &Arc<dyn ChunkStore>,
     stored: &[TreeRef],
@@ -46,14 +47,27 @@ pub async fn restore(
         manifests.push(Manifest::read(&tree).await?);
         trees.push(tree);
     }
-    let too_new = keep_common_step(&mut manifests);
+    let is_released = manifests.iter().any(Manifest::is_released);
+    let too_new = if is_released { keep_common_step(&mut manifests) } else { BTreeSet::new() };
     let saved_at = manifests.iter().flat_map(|it| &it.entries).map(|(_, at)| *at).max();
     let (list, location) = (enter.clone(), setup.location.clone());
+    let is_split = manifests.iter().flat_map(|it| &it.gang).any(|it| it.history.is_split)
+        || (setup.is_gang && setup.task_dir.is_some() && saved_at.is_none());
     let survey = move || {
-        Target::survey(&list()?, is_new, saved_at, too_new, location).map_err(io_error("read", "."))
+        let dir = list()?;
+        let found = match is_new {
+            true => Found::Nothing,
+            false if is_split && !is_on_network(&dir) => Found::Share,
+            false => Found::All,
+        };
+        Target::survey(&dir, found, saved_at, too_new, location).map_err(io_error("read", "."))
     };
     let target = Arc::new(blob::on_thread(survey).await?);
-    let notices = manifests.first().map(|it| notices(it, setup)).unwrap_or_default();
+    let mut notices = notices(&manifests, setup);
+    notices.extend(target.set_aside.first().map(|name| format!(
+        "this machine had files that are newer than the stored checkpoint, such as `{}`; they are only one node's share, so they were renamed to `.incomplete-…`",
+        name.escape_debug()
+    )));
     let names = manifests.iter().take(1).flat_map(|it| &it.entries).map(|(name, _)| name);
     let is_checkpoint =
         |it: &&String| step(it).is_some() || checkpoint_dir::names::is_weights(Path::new(it));
@@ -95,9 +109,28 @@ pub async fn restore(
     Ok(notices)
 }
 
-fn notices(manifest: &Manifest, setup: &Setup) -> Vec<String> {
+/// Whether other machines can see `dir`.
+fn is_on_network(dir: &Dir) -> bool {
+    // NFS, SMB, SMB2, CephFS, Lustre, GPFS, BeeGFS and FUSE; see statfs(2).
+    const TYPES: [u32; 8] = [
+        0x6969,
+        0xff53_4d42,
+        0xfe53_4d42,
+        0x00c3_6400,
+        0x0bd0_0bd0,
+        0x4750_4653,
+        0x1983_0326,
+        0x6573_5546,
+    ];
+    rustix::fs::fstatfs(dir).is_ok_and(|it| TYPES.contains(&(it.f_type as u32)))
+}
+
+fn notices(manifests: &[Manifest], setup: &Setup) -> Vec<String> {
+    let Some(manifest) = manifests.first() else { return Vec::new() };
     let shorten = |text: &String| text.chars().take(MAX_NOTICE_CHARS).collect::<String>();
-    let mut notices: Vec<String> = manifest.omissions.iter().take(4).map(shorten).collect();
+    let doubt = manifest.gang.iter().flat_map(|it| &it.doubt);
+    let omissions = manifests.iter().flat_map(|it| &it.omissions).into_set();
+    let mut notices: Vec<String> = doubt.chain(omissions).take(4).map(shorten).collect();
     match manifest.location.as_ref().zip(setup.location.as_ref()) {
         Some((old, new)) if old.path != new.path => notices.push(format!(
             "the checkpoint directory was {} and is {} on this worker, so absolute paths in checkpoints are no longer valid; to keep one path, give --checkpoint-dir an absolute one",
@@ -114,7 +147,8 @@ fn notices(manifest: &Manifest, setup: &Setup) -> Vec<String> {
     notices
 }
 
-/// Makes all nodes of a gang resume from the newest step that all their snapshots have, if there is one. Removes the entries of
+/// Makes a gang resume from the newest step that all its [released](Manifest::is_released) trees have, if there is one.
+/// Removes the entries of
 /// later steps from the manifests, and returns them.
 fn keep_common_step(manifests: &mut [Manifest]) -> BTreeSet<PathBuf> {
     let steps = manifests.iter().map(|it| it.steps().into_set());
@@ -143,12 +177,24 @@ fn keep_common_step(manifests: &mut [Manifest]) -> BTreeSet<PathBuf> {
     removed
 }
 
+/// What earlier attempts have left in the checkpoint directory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Found {
+    Nothing,
+    /// Everything that they saved.
+    All,
+    /// What one of several nodes saved. That is of no use beside the others' files from the snapshot.
+    Share,
+}
+
 /// What a restore must know about the directory that it writes to.
 #[derive(Default)]
 struct Target {
     /// The modification times of the entries that an earlier attempt left there.
     local: BTreeMap<PathBuf, SystemTime>,
     has_newer: bool,
+    /// The whole entries that were renamed, because they are a [share](Found::Share).
+    set_aside: Vec<String>,
     /// The entries not to restore.
     skipped: BTreeSet<PathBuf>,
     /// The time of the snapshot, and the time that it gets here. They differ if the snapshot would otherwise look newer than the
@@ -161,21 +207,27 @@ impl Target {
     /// Also renames half-written checkpoints that are newer than the snapshot, so that the job does not resume from one.
     fn survey(
         dir: &Dir,
-        is_new: bool,
+        found: Found,
         saved_at: Option<SystemTime>,
         skipped: BTreeSet<PathBuf>,
         location: Option<Location>,
     ) -> io::Result<Target> {
         let mut target = Target { skipped, location, ..Target::default() };
+        let saved_at = saved_at.or((found == Found::Share).then_some(SystemTime::UNIX_EPOCH));
         let Some(saved_at) = saved_at else { return Ok(target) };
-        if is_new {
+        if found == Found::Nothing {
             let now = SystemTime::now();
             let must_shift = saved_at > now || dir.entries()?.next().is_some();
             return Ok(Target { shift: must_shift.then_some((saved_at, now)), ..target });
         }
         for entry in Listing::read(dir)?.entries {
             let is_newer = entry.modified > saved_at;
-            if !is_newer || entry.integrity(dir, true) != Integrity::Truncated {
+            if found == Found::Share && entry.role != checkpoint_dir::Role::Log {
+                if !is_newer {
+                    continue;
+                }
+                target.set_aside.push(entry.name.clone());
+            } else if !is_newer || entry.integrity(dir, true) != Integrity::Truncated {
                 target.has_newer |= is_newer && entry.role == checkpoint_dir::Role::Checkpoint;
                 target.local.insert(entry.name.into(), entry.modified);
                 continue;
@@ -211,7 +263,7 @@ impl Target {
         extractor.finish()?;
         self.write_links(dir, manifest)?;
         // Snapshots of older workers do not list their directories.
-        if manifest.attributes.is_empty() {
+        if manifest.attributes.is_empty() && manifest.gang.is_none() {
             let entries =
                 manifest.entries.iter().filter(|(name, at)| !self.has(name.as_ref(), *at));
             written.extend(entries.map(|(name, at)| (PathBuf::from(name), *at, None)));

@@ -12,6 +12,8 @@ use super::{
     budget,
     busy::{Activity, Use, Writer},
     capture::Captured,
+    changes::{Micros, PathId},
+    given::{Given, Origins},
     location::Setup,
     manifest::Manifest,
     outputs::Output,
@@ -40,6 +42,10 @@ pub struct Scanner {
     /// Whether the job can outlive its first process.
     pub has_ranks: bool,
     pub scanned_at: Option<Instant>,
+    /// Set if the attempt's nodes are coordinated.
+    pub given: Option<Arc<Given>>,
+    /// See [`Gang::obsolete`](super::manifest::Gang::obsolete).
+    pub obsolete: Arc<BTreeSet<(PathId, Micros)>>,
 }
 
 /// What a scan has chosen to store.
@@ -47,6 +53,8 @@ pub struct Scanner {
 pub struct Chosen {
     pub checkpoints: (Arc<Dir>, Choice),
     pub outputs: Vec<(Output, Arc<Dir>, Choice)>,
+    /// Of the checkpoint directory and of the artifacts.
+    pub origins: [Origins; 2],
     /// The names that the snapshot lacks, or has in an older version, although they are not part of a save in progress. By reason.
     pub omissions: BTreeMap<String, BTreeSet<String>>,
 }
@@ -73,7 +81,11 @@ impl Scanner {
             return Ok(None);
         }
         let dir = Arc::new(user::open_dir(&path)?);
-        let listing = Listing::read(&dir).map_err(io_error("read", &path))?;
+        let mut listing = Listing::read(&dir).map_err(io_error("read", &path))?;
+        let origins = [self.separate(None, &mut listing), Origins::default()];
+        if self.given.is_none() {
+            self.watch.remove_copies(&mut listing);
+        }
         let elapsed =
             self.scanned_at.replace(Instant::now()).map(|it| it.elapsed()).unwrap_or_default();
         // After the clock was set back, new checkpoints would look older than the job, and never be uploaded.
@@ -103,14 +115,19 @@ impl Scanner {
         let mut chosen = Chosen {
             checkpoints: (dir, choice.clone()),
             outputs: Vec::new(),
+            origins,
             omissions: BTreeMap::new(),
         };
         chosen.note_held(&choice, &self.watch.activity, writer);
-        for (output, (activity, stored)) in Output::ALL.into_iter().zip(&mut self.outputs) {
+        for output in Output::ALL {
             let listed = output.list(&self.plan, self.setup.results_file.as_deref());
             let listed = listed
                 .inspect_err(|error| chosen.omit(&format!("the worker {error}"), [ARTIFACTS]));
-            let Ok(Some((dir, listing))) = listed else { continue };
+            let Ok(Some((dir, mut listing))) = listed else { continue };
+            if output == Output::Artifacts {
+                chosen.origins[1] = self.separate(Some(output), &mut listing);
+            }
+            let (activity, stored) = &mut self.outputs[output as usize];
             let writer = prepare(activity, &listing, writer);
             activity.observe(&listing, stored, writer);
             let independent = listing.files().map(|it| it.0.clone()).into_set();
@@ -128,6 +145,15 @@ impl Scanner {
             chosen.outputs.push((output, Arc::new(dir), choice));
         }
         Ok(Some(chosen))
+    }
+
+    /// Takes the files of other nodes out of the listing of the artifacts, or else of the checkpoint directory.
+    pub fn separate(&self, output: Option<Output>, listing: &mut Listing) -> Origins {
+        let Some(given) = &self.given else { return Origins::default() };
+        match output {
+            Some(output) => given.working_dir.separate(listing, output.prefix()),
+            None => given.checkpoints.separate(listing, Path::new("")),
+        }
     }
 
     /// Captures what fits of `chosen`, and adds the rest to its omissions.
@@ -148,7 +174,8 @@ impl Scanner {
             }
         };
         let (dir, mut choice) = chosen.checkpoints.clone();
-        // A gang's nodes upload independently, so each keeps two steps, of which one is likely to be common to all.
+        chosen.origins[0].remove_obsolete(&mut choice.listing, Path::new(""), &self.obsolete);
+        // Another node of a gang may not have finished the newest save.
         let depth = if self.plan.nodes > 1 { 2 } else { 1 };
         let old =
             budget::excess(&dir, &choice.listing, if self.refusals > 0 { 0 } else { limit }, depth);
@@ -164,7 +191,8 @@ impl Scanner {
             Captured::new(dir, choice, prefix, activity, &known, spool.as_ref())
         };
         let mut parts = vec![capture(dir, choice, Path::new(""), &self.watch.activity)?];
-        for (output, dir, choice) in chosen.outputs.clone() {
+        for (output, dir, mut choice) in chosen.outputs.clone() {
+            chosen.origins[1].remove_obsolete(&mut choice.listing, output.prefix(), &self.obsolete);
             let size: u64 = choice.listing.entries.iter().map(Entry::size).sum();
             let (activity, _) = &self.outputs[output as usize];
             match output == Output::Artifacts && (size > limit || self.refusals > 1) {
@@ -176,7 +204,7 @@ impl Scanner {
         manifest.omissions.extend(
             chosen.omissions.iter().filter_map(|(reason, it)| describe_omission(reason, it.iter())),
         );
-        Ok(Snapshot { parts, spool, manifest, known })
+        Ok(Snapshot { parts, spool, manifest, known, is_alone: self.plan.nodes <= 1 })
     }
 
     pub fn set_uploaded(&mut self, chosen: Chosen) {

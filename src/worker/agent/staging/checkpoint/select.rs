@@ -49,18 +49,7 @@ pub struct Choice {
 impl Watch {
     /// Records a scan of `dir`, and decides what to upload. Fails with the name of an unfinished entry without which a snapshot
     /// would be useless.
-    pub fn next(
-        &mut self,
-        dir: &Dir,
-        mut listing: Listing,
-        writer: Writer,
-    ) -> Result<Choice, String> {
-        // Only rank 0 updates pointers and files such as `model.pt`, so the restored copies of other nodes go out of date.
-        if self.node > 0 {
-            listing.pointers.clear();
-            listing.links.retain(|path, _| path.iter().count() > 1);
-            listing.entries.retain(|it| self.is_written_by_job(it) || it.step().is_some());
-        }
+    pub fn next(&mut self, dir: &Dir, listing: Listing, writer: Writer) -> Result<Choice, String> {
         let earlier = self.activity.clone();
         self.activity.observe(&listing, &self.snapshot, writer);
         let is_overdue = self.delay >= MAX_DELAY && writer == Writer::Running;
@@ -116,6 +105,16 @@ impl Watch {
         self.stored.extend(saves.map(|it| it.name.clone()));
         self.delay = if choice.has_checkpoint || self.delay >= MAX_DELAY { 0 } else { self.delay };
         self.snapshot = choice.listing;
+    }
+
+    /// Removes what a node of an attempt without coordination must not upload. Only rank 0 updates pointers and files such as
+    /// `model.pt`, so the restored copies of other nodes go out of date.
+    pub fn remove_copies(&self, listing: &mut Listing) {
+        if self.node > 0 {
+            listing.pointers.clear();
+            listing.links.retain(|path, _| path.iter().count() > 1);
+            listing.entries.retain(|it| self.is_written_by_job(it) || it.step().is_some());
+        }
     }
 
     /// Whether an earlier version of `entry` is in this attempt's last snapshot, or was restored.

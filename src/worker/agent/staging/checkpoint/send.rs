@@ -15,8 +15,8 @@ use super::{capture::Captured, manifest::Manifest, outputs::Output};
 use crate::agent::staging::{client::Client, user};
 use crate::data::checkpoint_dir::{Entry, LATEST, Listing, Role, read_pointer};
 use crate::system::account::Account;
-use drigs_client::blob::{self, ChunkRef, Dir, Kind, Progress, Sink, StatCache, Tree};
-use drigs_core::model::{BlobKind, Collect as _, Sort as _};
+use drigs_client::blob::{self, ChunkRef, Dir, Kind, Progress, Sink, StatCache, Summary, Tree};
+use drigs_core::model::{Collect as _, Sort as _};
 
 pub struct Snapshot {
     /// The checkpoint directory, and then the outputs.
@@ -25,7 +25,12 @@ pub struct Snapshot {
     pub manifest: Manifest,
     /// The chunks of the last committed snapshot.
     pub known: Arc<StatCache>,
+    /// Whether the attempt has only one node.
+    pub is_alone: bool,
 }
+
+/// An uploaded snapshot, and its chunks.
+pub type Sent = (Summary, StatCache);
 
 /// A [held](super::select::Choice::held) file, which is carried over from the stored snapshot to the next.
 pub struct Held {
@@ -35,35 +40,34 @@ pub struct Held {
 }
 
 impl Snapshot {
-    /// Uploads and commits the snapshot. Returns its chunks and its size.
-    pub async fn store(
-        mut self,
-        client: Client,
-        account: Option<Account>,
-    ) -> blob::Result<(StatCache, u64)> {
+    pub async fn upload(mut self, client: Client, account: Option<Account>) -> blob::Result<Sent> {
         let held_in = |part: &Captured| {
             Vec::from_iter(part.choice.held.union(&part.failed).map(|it| part.prefix.join(it)))
         };
-        let (paths, store, mut held) =
-            (self.parts.iter().flat_map(held_in).into_set(), client.store(), Vec::new());
-        if !paths.is_empty()
-            && let Some(last) = client.downloads().await?.checkpoints.first()
-        {
+        let (mut paths, store, mut held) =
+            (self.parts.iter().flat_map(held_in).into_set(), client.store(), Vec::<Held>::new());
+        let stored =
+            if paths.is_empty() { Vec::new() } else { client.downloads().await?.checkpoints };
+        for last in stored {
             let found = async {
                 find_held(&Tree::open(&store, last.root).await?, &paths, &mut self.manifest).await
             };
-            held = match found.await {
+            held.extend(match found.await {
                 Err(error) if error.is_transient() => return Err(error),
                 // A snapshot that the store has lost must not prevent the next.
                 found => found.unwrap_or_default(),
-            };
+            });
+            // The other trees of a gang keep their own files. A task that is now on one node has taken them over.
+            if !self.is_alone {
+                break;
+            }
+            let files = held.iter().filter(|it| it.entry.kind != Kind::Directory);
+            files.for_each(|it| _ = paths.remove(&it.entry.path));
         }
         let fill = move |sink: &mut dyn Sink| {
             user::switch_thread(account.as_ref()).and_then(|()| self.send(&held, sink))
         };
-        let (summary, chunks) = blob::upload(&store, &Progress::default(), fill).await?;
-        client.commit(BlobKind::Checkpoint, summary.root, true).await?;
-        Ok((chunks, summary.size))
+        blob::upload(&store, &Progress::default(), fill).await
     }
 
     pub fn send(mut self, held: &[Held], sink: &mut dyn Sink) -> blob::Result<StatCache> {
@@ -109,13 +113,7 @@ pub fn describe(dir: &Dir, snapshot: &Listing, manifest: &mut Manifest) {
         |it: &&Entry| matches!(it.role, Role::Checkpoint | Role::Side) && dir.exists(&it.name);
     let entries = snapshot.entries.iter().filter(is_listed);
     manifest.entries = entries.map(|it| (it.name.clone(), it.modified)).collect();
-    let plain = |path: &PathBuf| path.to_str().filter(|it| !it.contains('/')).map(str::to_owned);
-    for (path, target) in &snapshot.links {
-        match plain(path).zip(plain(target)) {
-            Some((name, target)) => _ = manifest.links.insert(name, target),
-            None => manifest.other_links.push((path.into(), target.into())),
-        }
-    }
+    snapshot.links.iter().for_each(|(path, target)| manifest.add_link(path, target));
     let text = snapshot.entries.iter().find(|it| it.name == LATEST);
     if let Some((text, name)) = text.zip(read_pointer(dir, Path::new(LATEST)))
         && snapshot.pointers.get(LATEST) == Some(&name)

@@ -1,0 +1,347 @@
+//! Records with inotify what scans would miss: how often a node writes each file, and which directories it renames or deletes.
+
+use std::{
+    collections::BTreeMap,
+    ffi::OsStr,
+    fs::File,
+    io::{self, BufRead as _, BufReader, Write as _},
+    mem::MaybeUninit,
+    os::{
+        fd::{AsFd as _, AsRawFd as _, OwnedFd},
+        unix::ffi::OsStrExt as _,
+    },
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use parking_lot::Mutex;
+use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
+use rustix::io::Errno;
+
+use super::super::changes::{Micros, Move, hash, micros};
+use crate::agent::staging::user;
+use crate::data::checkpoint_dir::names::series;
+use crate::system::{account::Account, sys};
+use drigs_client::blob::Dir;
+
+/// Maximum number of moves, counted names and watched directories.
+const MAX_ENTRIES: usize = 100_000;
+/// How often the thread looks whether the directory has appeared, or the journal was dropped.
+const IDLE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Follows one directory on a thread, until it is dropped.
+#[derive(Clone)]
+pub struct Journal(Arc<Mutex<Recorder>>);
+
+#[derive(Clone, Debug, Default)]
+pub struct Recorded {
+    pub moves: Vec<Move>,
+    writes: BTreeMap<u64, Writes>,
+    /// Why events are missing.
+    pub problem: Option<String>,
+}
+
+/// The writes of the files whose paths differ only in their steps.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Writes {
+    pub count: u32,
+    /// The time between the last two.
+    pub period: Option<Micros>,
+    at: Micros,
+}
+
+struct Recorder {
+    root: PathBuf,
+    /// Only the paths that match one of these, or lead to one, are followed. Without any, all are.
+    patterns: Vec<PathBuf>,
+    inotify: Option<Arc<OwnedFd>>,
+    directories: BTreeMap<i32, PathBuf>,
+    /// The files that were found in a new directory before its events could arrive, and are already counted. The value says that the
+    /// event of their opening is still to come.
+    found: BTreeMap<PathBuf, bool>,
+    /// The cookie of the last move, if that may be the first half of a renaming.
+    cookie: Option<u32>,
+    recorded: Recorded,
+    /// Keeps the moves across a restart of the worker.
+    log: Option<File>,
+}
+
+impl Journal {
+    /// Begins to follow `root` as the job's user. `log` is a file of the worker. Blocks.
+    pub fn start(
+        root: PathBuf,
+        patterns: &[String],
+        log: &Path,
+        account: Option<Account>,
+    ) -> Journal {
+        let log = File::options().read(true).append(true).create(true).open(log).ok();
+        let patterns =
+            patterns.iter().map(|it| Path::new(it).iter().filter(|it| *it != ".").collect());
+        let mut recorder = Recorder {
+            root,
+            patterns: patterns.collect(),
+            inotify: None,
+            directories: BTreeMap::new(),
+            found: BTreeMap::new(),
+            cookie: None,
+            recorded: Recorded::default(),
+            log: None,
+        };
+        let lines = log.iter().flat_map(|it| BufReader::new(it).lines().map_while(Result::ok));
+        lines
+            .filter_map(|it| serde_json::from_str(&it).ok())
+            .for_each(|it| recorder.recorded.add(it));
+        recorder.log = log;
+        let journal = Journal(Arc::new(Mutex::new(recorder)));
+        let (weak, (started, wait)) = (Arc::downgrade(&journal.0), std::sync::mpsc::channel());
+        let follow = move || -> Option<()> {
+            let opened =
+                user::switch_thread(account.as_ref()).map_err(io::Error::other).and_then(|()| {
+                    Ok(Arc::new(inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?))
+                });
+            if let Ok(inotify) = &opened {
+                weak.upgrade()?.lock().begin(inotify.clone());
+            }
+            let _ = started.send(opened.as_ref().err().map(ToString::to_string));
+            let inotify = opened.ok()?;
+            loop {
+                let _ = sys::wait_readable(inotify.as_fd(), IDLE_INTERVAL);
+                weak.upgrade()?.lock().catch_up();
+            }
+        };
+        let problem = match std::thread::Builder::new().name("journal".into()).spawn(follow) {
+            Ok(_) => wait.recv().ok().flatten(),
+            Err(error) => Some(error.to_string()),
+        };
+        if problem.is_some() {
+            journal.0.lock().recorded.problem = problem;
+        }
+        journal
+    }
+
+    /// Returns everything that has happened until now. Call it as the job's user.
+    pub fn read(&self) -> Recorded {
+        let mut recorder = self.0.lock();
+        recorder.catch_up();
+        recorder.recorded.clone()
+    }
+}
+
+impl Recorded {
+    pub fn writes(&self, path: &Path) -> Writes {
+        self.writes.get(&slot(path)).copied().unwrap_or_default()
+    }
+
+    fn count(&mut self, path: &Path, now: Micros) {
+        if self.writes.len() < MAX_ENTRIES || self.writes.contains_key(&slot(path)) {
+            let it = self.writes.entry(slot(path)).or_default();
+            let period = (it.count > 0).then(|| now.saturating_sub(it.at));
+            *it = Writes { count: it.count.saturating_add(1), period, at: now };
+        }
+    }
+
+    /// Adds a move. One with the time of the last completes that.
+    fn add(&mut self, new: Move) {
+        self.moves.pop_if(|it| it.at == new.at);
+        // A directory is deleted after those in it.
+        let is_inside =
+            |it: &mut Move| it.to.is_none() && Path::new(&it.from).starts_with(&new.from);
+        while new.to.is_none()
+            && self.moves.pop_if(|it| is_inside(it) && it.from != new.from).is_some()
+        {}
+        if self.moves.len() >= MAX_ENTRIES {
+            self.moves.drain(..MAX_ENTRIES / 10);
+        }
+        self.moves.push(new);
+    }
+}
+
+impl Recorder {
+    fn begin(&mut self, inotify: Arc<OwnedFd>) {
+        self.inotify = Some(inotify);
+        self.watch(PathBuf::new(), None);
+    }
+
+    fn catch_up(&mut self) {
+        let Some(inotify) = self.inotify.clone() else { return };
+        let mut buffer = [MaybeUninit::uninit(); 16 << 10];
+        let mut reader = inotify::Reader::new(inotify.as_fd(), &mut buffer);
+        while let Ok(event) = reader.next() {
+            let name = OsStr::from_bytes(event.file_name().map_or(&[], |it| it.to_bytes()));
+            self.handle(event.wd(), Path::new(name), event.events(), event.cookie());
+        }
+        // The job may create its directory, or delete it and create it again.
+        if !self.directories.values().any(|it| it.as_os_str().is_empty()) {
+            self.watch(PathBuf::new(), Some(micros(SystemTime::now())));
+        }
+    }
+
+    fn handle(&mut self, watch: i32, name: &Path, event: ReadFlags, cookie: u32) {
+        if event.contains(ReadFlags::QUEUE_OVERFLOW) {
+            self.recorded.problem = Some(String::from("too many files changed at once"));
+        }
+        let Some(parent) = self.directories.get(&watch).cloned() else { return };
+        // The parent of any other directory reports its move.
+        if event.contains(ReadFlags::MOVE_SELF) && parent.as_os_str().is_empty() {
+            return self.directories.clear();
+        } else if event.contains(ReadFlags::IGNORED) {
+            self.directories.remove(&watch);
+            return;
+        }
+        let (path, now) = (parent.join(name), micros(SystemTime::now()));
+        let is_followed = self.is_followed(&path) && !name.as_os_str().is_empty();
+        if event == ReadFlags::OPEN {
+            return self.on_open(&parent, &path);
+        }
+        match event.contains(ReadFlags::ISDIR) {
+            _ if !is_followed || event.contains(ReadFlags::OPEN) => {}
+            true => self.on_directory(path, event, cookie, now),
+            false if event.contains(ReadFlags::CREATE) => {
+                self.found.entry(path).and_modify(|it| *it = true);
+            }
+            false if event.intersects(ReadFlags::CLOSE_WRITE | ReadFlags::MOVED_TO) => {
+                if self.found.remove(&path).is_none() {
+                    self.recorded.count(&path, now);
+                }
+            }
+            false => _ = self.found.remove(&path),
+        }
+    }
+
+    /// Once a [found](Self::found) file is opened again, its next close is that of another write.
+    fn on_open(&mut self, parent: &Path, path: &Path) {
+        if self.found.remove(path) == Some(true) {
+            self.found.insert(path.to_owned(), false);
+        }
+        if self.found.range(parent.to_owned()..).next().is_none_or(|it| !it.0.starts_with(parent)) {
+            self.open(parent).inspect(|it| _ = self.add_watch(it, WatchFlags::empty()));
+        }
+    }
+
+    fn on_directory(&mut self, path: PathBuf, event: ReadFlags, cookie: u32, now: Micros) {
+        let last = self.recorded.moves.last();
+        let new = if event.intersects(ReadFlags::DELETE | ReadFlags::MOVED_FROM) {
+            self.directories.retain(|_, it| !it.starts_with(&path));
+            self.found.retain(|it, _| !it.starts_with(&path));
+            self.cookie = event.contains(ReadFlags::MOVED_FROM).then_some(cookie);
+            let at = last.map_or(now, |it| now.max(it.at + 1));
+            Some(Move { at, from: path.into(), to: None, until: at })
+        } else {
+            let is_renamed =
+                event.contains(ReadFlags::MOVED_TO) && self.cookie.take() == Some(cookie);
+            let new = last
+                .filter(|_| is_renamed)
+                .map(|it| Move { to: Some(path.clone().into()), ..it.clone() });
+            self.watch(path, Some(now));
+            new
+        };
+        let Some(new) = new else { return };
+        if let (Some(log), Ok(line)) = (&mut self.log, serde_json::to_string(&new)) {
+            let _ = log.write_all(format!("{line}\n").as_bytes());
+        }
+        self.recorded.add(new);
+    }
+
+    /// Watches `top` and the directories in it. If it has `appeared` at some time, its files count as written then.
+    fn watch(&mut self, top: PathBuf, appeared: Option<Micros>) {
+        let mut pending = vec![top];
+        while let Some(dir) = pending.pop() {
+            let opens = if appeared.is_some() { WatchFlags::OPEN } else { WatchFlags::empty() };
+            let Some(opened) = self.open(&dir) else { continue };
+            match self.add_watch(&opened, opens) {
+                Ok(watch) => _ = self.directories.insert(watch, dir.clone()),
+                Err(Errno::NOSPC | Errno::NOMEM) => {
+                    let problem =
+                        "there are more directories than fs.inotify.max_user_watches allows";
+                    return self.recorded.problem = Some(problem.into());
+                }
+                Err(_) => continue,
+            }
+            for entry in opened.entries().into_iter().flatten().flatten() {
+                let path = dir.join(entry.file_name());
+                match (entry.file_type().is_ok_and(|it| it.is_dir()), appeared) {
+                    _ if !self.is_followed(&path) => {}
+                    (true, _) => pending.push(path),
+                    (false, Some(now)) if self.found.len() < MAX_ENTRIES => {
+                        self.recorded.count(&path, now);
+                        self.found.insert(path, false);
+                    }
+                    (false, _) => {}
+                }
+            }
+        }
+    }
+
+    /// The job chooses the links in these paths, so they are not passed to inotify.
+    fn open(&self, dir: &Path) -> Option<Dir> {
+        user::open_dir(&self.root).ok()?.open_dir(Path::new(".").join(dir)).ok()
+    }
+
+    fn add_watch(&self, dir: &Dir, more: WatchFlags) -> Result<i32, Errno> {
+        let inotify = self.inotify.as_ref().filter(|_| self.directories.len() < MAX_ENTRIES);
+        let events =
+            WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::CLOSE_WRITE;
+        let path = format!("/proc/self/fd/{}", dir.as_raw_fd());
+        inotify::add_watch(
+            inotify.ok_or(Errno::NOSPC)?,
+            path,
+            events | WatchFlags::MOVE_SELF | more,
+        )
+    }
+
+    fn is_followed(&self, path: &Path) -> bool {
+        let agrees = |pattern: &PathBuf| {
+            let matches = |(a, b): (&OsStr, &OsStr)| {
+                a == b || sys::matches_pattern(a.as_bytes(), b.as_bytes())
+            };
+            pattern.iter().zip(path).all(matches)
+        };
+        self.patterns.is_empty() || self.patterns.iter().any(agrees)
+    }
+}
+
+fn slot(path: &Path) -> u64 {
+    hash(series(&path.to_string_lossy()).as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn every_write_and_move_is_recorded_however_quick_and_the_moves_survive_a_restart() {
+        let (top, log) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
+        let start =
+            || Journal::start(top.path().into(), &[String::from("./out")], log.path(), None);
+        let (journal, path) = (start(), |name: &str| top.path().join(name));
+        for step in 1..=20 {
+            fs::create_dir_all(path("out/one")).unwrap();
+            fs::write(path("out/one/shard1.pt"), "x").unwrap();
+            // Two writes before a new directory is watched would count as one.
+            if step == 1 {
+                journal.read();
+            }
+        }
+        fs::create_dir_all(path("out/tmp/deep"))
+            .and_then(|()| fs::create_dir(path("other")))
+            .unwrap();
+        fs::rename(path("out/tmp"), path("out/step-1")).unwrap();
+        ["out/step-1", "other"].iter().for_each(|it| fs::remove_dir_all(path(it)).unwrap());
+
+        let recorded = journal.read();
+        assert_eq!(
+            (recorded.writes(Path::new("out/one/shard1.pt")).count, &recorded.problem),
+            (20, &None)
+        );
+        let moves =
+            Vec::from_iter(recorded.moves.iter().map(|it| (it.from.clone(), it.to.clone())));
+        assert_eq!(
+            moves,
+            [("out/tmp".into(), Some("out/step-1".into())), ("out/step-1".into(), None)]
+        );
+        assert_eq!(start().read().moves, recorded.moves);
+    }
+}

@@ -1,0 +1,21 @@
+//! One snapshot and one set of artifacts for a task on several nodes. `docs/internals/decisions/0076-gang-snapshots.md` has the reasons.
+
+mod artifacts;
+mod combine;
+mod contents;
+mod journal;
+mod link;
+mod node;
+mod observer;
+mod rounds;
+mod snapshot;
+mod tally;
+
+pub use self::{
+    artifacts::store as store_artifacts,
+    node::Node,
+    observer::{Observer, Ownership},
+};
+
+#[cfg(test)]
+mod tests;
