@@ -11,14 +11,22 @@ RAISE = """raise() { printf "[rank$1]: %s\\n" 'Traceback (most recent call last)
 
 
 class FailureMessages(ClusterTest):
-    options = {"controllers": 1, "workers": 2, "worker_args": ["--gpus", "simulated:2xT4"]}
+    options = {"controllers": 1, "workers": 0, "worker_args": ["--gpus", "simulated:2xT4"]}
+
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        for _ in range(2):
+            cls.cluster.add_worker(inbound=True)
 
     def fail_with(self, cause_ends, *flags):
         """Rank 1 raises, and rank 0 then exits. Returns the explanation, and the worker of rank 1."""
         marker = Path(self.enterContext(tempfile.TemporaryDirectory())) / "raised"
         script = f"""{RAISE}
-            if [ $RANK = 1 ]; then echo $DRIGS_WORKER_ID >{marker}.new; raise 1 'ValueError: bad sample'; mv {marker}.new {marker}; {cause_ends}; fi
-            until [ -e {marker} ]; do sleep 0.1; done; raise 0 '{CLOSED}'; exit 1"""
+            if [ $RANK = 1 ]; then
+                raise 1 'ValueError: bad sample'; echo $DRIGS_WORKER_ID >{marker}; {cause_ends}
+            fi
+            until [ -s {marker} ]; do sleep 0.1; done; raise 0 '{CLOSED}'; exit 1"""
         job = self.cluster.submit("--backend", "distributed", *flags, "--", "sh", "-c", script)
         self.cluster.wait_for_state(job, "FAILED")
         return self.cluster.drigs("explain", job).stdout, marker.read_text().strip()
