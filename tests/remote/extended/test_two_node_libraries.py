@@ -75,12 +75,13 @@ class TwoNodeLibraries(ClusterTest):
         """Returns the groups of the line that each rank of the current attempt prints."""
 
         def find():
+            self.assertNotEqual(self.cluster.state(self.job), "FAILED", self.cluster.drigs("explain", self.job).stdout)
             output = self.cluster.drigs("logs", self.job, "--attempt", self.attempt, check=False).stdout
             self.assertNotIn("Traceback", output)
             found = [re.search(f"rank {rank} {pattern}\n", output) for rank in range(2)]
             return all(found) and [it.groups() for it in found]
 
-        return wait_for(f"attempt {self.attempt} to print {pattern!r}", find, TIMEOUT)
+        return wait_for(f"attempt {self.attempt} to print {pattern!r}", find, TIMEOUT, interval=2)
 
     def resume_from(self, steps):
         (first,), (second,) = self.expect(r"resumed from (\d+)")
