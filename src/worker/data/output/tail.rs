@@ -116,12 +116,12 @@ mod tests {
             last_error::quote(&extract_with_error(printed.as_bytes(), length, None).unwrap().text)
         };
         let ranks = format!(
-            "[rank1]: KeyError: 3\n{}[rank0]: RuntimeError: Connection closed by peer\n",
+            "[rank1]:   File \"a.py\", line 1\n[rank1]: KeyError: 3\n{}[rank0]: RuntimeError: Connection closed by peer\n",
             "[rank0]:     step()\n".repeat(200)
         );
         let first = last_error::Quote { text: "KeyError: 3".into(), rank: Some(1) };
         assert_eq!(kept(ranks), Some(first));
-        assert_eq!(kept(format!("KeyError: 3\n{}\n", "\r50%|#####     |".repeat(300))), None);
+        assert_eq!(kept(format!("OSError: a\n{}\n", "\r50%|#####     |".repeat(300))), None);
     }
 
     #[test]

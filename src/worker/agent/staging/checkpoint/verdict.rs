@@ -192,8 +192,8 @@ impl History {
         let shared = shared_series(&nodes);
         let is_in_step = |id: &SeriesId| {
             let writers = shared.get(id).into_iter().flatten().map(|it| &nodes[*it]);
-            let leads = writers.map(|it| it.lead(*id)).into_set();
-            leads.len() <= 1
+            let leads = writers.clone().map(|it| it.lead(*id)).into_set();
+            leads.len() <= 1 && !writers.into_iter().any(|it| it.has_restarted(*id))
         };
         let is_addition =
             nodes.iter().all(|it| it.changed.is_empty() || it.saved.series.is_empty());
@@ -252,12 +252,19 @@ impl Node<'_> {
         series.is_unfinished || at.is_some_and(|at| self.time(series.written_at) + QUIET > at)
     }
 
+    /// Whether the worker has restarted, and so counts the writes of a series from 0 again.
+    fn has_restarted(&self, id: SeriesId) -> bool {
+        self.changed
+            .get(&id)
+            .zip(self.saved.series.get(&id))
+            .is_some_and(|(now, old)| now.writes < old.stored)
+    }
+
     /// Returns how often the node has written a series since the nodes were last in step.
     fn lead(&self, id: SeriesId) -> u32 {
         let count = self.saved.series.get(&id).copied().unwrap_or_default();
         let writes = match self.changed.get(&id) {
-            // The worker has restarted, and counts from 0 again.
-            Some(series) if series.writes < count.stored => count.stored + 1,
+            Some(_) if self.has_restarted(id) => count.stored + 1,
             Some(series) => series.writes,
             None => count.stored,
         };
@@ -329,18 +336,13 @@ fn compare_writers(
     let all = steps.iter().copied().flatten().copied().into_set();
     let common =
         all.iter().rev().find(|step| all.len() > 1 && steps.iter().all(|it| it.contains(step)));
-    let slack = newest.period.map_or(CLOCK_SLACK, |it| CLOCK_SLACK.min(it / 2));
     let lag = |node: &Node<'_>| {
         let own = node.changed.get(&id);
         let is_level = match (common, own) {
             (Some(_), _) => {
                 node.status.series.get(&id).is_some_and(|it| it.steps.last() == all.last())
             }
-            (None, Some(own)) => {
-                node.lead(id) >= lead
-                    || own.digest == newest.digest
-                    || node.time(own.written_at) + slack >= saved_at
-            }
+            (None, Some(own)) => node.lead(id) >= lead || own.digest == newest.digest,
             (None, None) => lead > 0 && node.lead(id) >= lead,
         };
         let idle_since = node.status.series.get(&id).map_or(0, |it| it.written_at);

@@ -308,6 +308,9 @@ impl Node {
         let next =
             Box::pin(previous.next(&store, client.attempt, (proposal, &self.snapshot.1))).await?;
         let Some((mut next, verdict)) = next else { return Ok(Outcome::Unchanged) };
+        if !next.has_others() {
+            next.drop_others();
+        }
         loop {
             let roots = Box::pin(next.write(&store)).await?;
             match client
@@ -315,7 +318,7 @@ impl Node {
                 .await
                 .map_err(blob::Error::from)
             {
-                Err(error) if Source::is_refusal(&error) && next.drop_others() => {}
+                Err(error) if Source::is_refusal(&error) && next.has_others() => next.drop_others(),
                 result => break result?,
             }
         }

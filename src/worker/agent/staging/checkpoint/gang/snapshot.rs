@@ -21,7 +21,7 @@ use super::{
 };
 use crate::data::checkpoint_dir::LATEST;
 use drigs_client::api::blob::{ChunkStore, NodeRoot};
-use drigs_client::blob::{self, SNAPSHOT_OTHER};
+use drigs_client::blob::{self, Kind, SNAPSHOT_OTHER};
 use drigs_core::model::{AttemptId, BlobKind, Collect as _, Sort as _};
 
 /// The trees of a snapshot, by node.
@@ -111,16 +111,19 @@ impl Trees {
         self.0.values().find_map(|it| it.manifest.gang.as_ref()?.doubt.clone())
     }
 
-    /// Drops the files that are not restored, to make the snapshot smaller. Returns whether there were any.
-    pub fn drop_others(&mut self) -> bool {
-        let had_any =
-            self.0.values().flat_map(|it| &it.items).any(|it| it.section() == Section::Other);
+    /// Whether there are files that are not restored.
+    pub fn has_others(&self) -> bool {
+        let mut items = self.0.values().flat_map(|it| &it.items);
+        items.any(|it| it.section() == Section::Other && it.entry.kind != Kind::Directory)
+    }
+
+    /// Drops those files, and the advice to copy them.
+    pub fn drop_others(&mut self) {
         for Contents { items, manifest } in self.0.values_mut() {
             items.retain(|it| it.section() != Section::Other);
             let doubt = manifest.gang.as_mut().and_then(|it| it.doubt.as_mut());
             doubt.into_iter().for_each(|it| it.truncate(it.find(';').unwrap_or(it.len())));
         }
-        had_any
     }
 
     pub async fn write(&self, store: &Arc<dyn ChunkStore>) -> blob::Result<Vec<NodeRoot>> {
