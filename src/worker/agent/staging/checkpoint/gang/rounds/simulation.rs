@@ -25,6 +25,8 @@ struct Node {
     /// What the node last read: the other nodes' notes with their times, and the snapshot's sequence.
     notes: Vec<(Note, Micros)>,
     sequence: u64,
+    /// Whether it does not count its writes.
+    has_planted_bug: bool,
 }
 
 struct Simulation {
@@ -37,8 +39,6 @@ struct Simulation {
     snapshots: Vec<(Vec<u32>, History)>,
     /// The commits whose senders have given up on them, which may still arrive.
     delayed: Vec<Proposal>,
-    /// Whether the coordinator forgets the history.
-    has_planted_bug: bool,
 }
 
 fn root(shard: u32) -> BlobHash {
@@ -51,7 +51,7 @@ impl Node {
         let (period, is_unfinished) =
             ((before > 0).then(|| written_at - before), self.scanned != self.shard);
         let series = Series {
-            writes: self.shard,
+            writes: if self.has_planted_bug { 0 } else { self.shard },
             written_at,
             period,
             is_unfinished,
@@ -80,6 +80,7 @@ impl Simulation {
         world.run(&format!("place 1.0 on {}", names.join(" on ")));
         let node = |_| Node {
             next_write: Some(5 * SECOND),
+            has_planted_bug,
             notes: vec![Default::default(); count],
             ..Node::default()
         };
@@ -93,7 +94,6 @@ impl Simulation {
             board: vec![None; count],
             snapshots,
             delayed: Vec::new(),
-            has_planted_bug,
         }
     }
 
@@ -157,11 +157,7 @@ impl Simulation {
 
     fn serve(&mut self, index: usize) {
         let (now, members, sequence) = (self.now, self.members(index), self.nodes[index].sequence);
-        let history = if self.has_planted_bug {
-            History::default()
-        } else {
-            self.snapshots[sequence as usize].1.clone()
-        };
+        let history = self.snapshots[sequence as usize].1.clone();
         if let Some(proposal) =
             self.nodes[index].coordinator.step(index, &members, (&history, sequence), now)
         {
@@ -261,6 +257,6 @@ fn each_snapshot_has_one_save_of_all_nodes_and_the_last_save_is_stored() {
 }
 
 #[test]
-fn the_simulation_finds_a_coordinator_that_forgets_who_saved_last_time() {
+fn the_simulation_finds_a_mixture_if_the_nodes_do_not_count_their_writes() {
     assert!((0..200).any(|seed| Simulation::new(seed, true).run(true).is_err()));
 }
