@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, fmt, str::FromStr};
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    AttemptStage, Bytes, Deadline, JobId, JobSpec, Metrics, Millis, ParseIdError, Progress,
-    Results, Slice, Timestamp, WorkerId, is_default,
+    AttemptStage, Barrier, Bytes, CommonProgress, Deadline, JobId, JobSpec, Metrics, Millis,
+    ParseIdError, Progress, Results, Slice, Timestamp, WorkerId, is_default,
 };
 
 /// The status and retry counters of a task that has been assigned to a worker at least once. Before that, a task has no record of
@@ -320,6 +320,37 @@ impl Attempt {
             (None, None, _) => Deadline::Unknown,
             (None, Some(length), None) => Deadline::In(length),
             (None, Some(length), Some(start)) => Deadline::At(start + length),
+        }
+    }
+
+    /// Returns the progress of all nodes together, or `None` before the common start.
+    #[doc(hidden)]
+    pub fn common_progress(&self, now: Timestamp) -> Option<CommonProgress> {
+        let elapsed = now.since(self.common_start?);
+        let executing = self.parts.iter().filter(|it| it.is_live());
+        let executing = executing.filter(|it| it.stage != AttemptStage::Upload);
+        let barrier = executing.filter_map(|it| Some(it.progress?.barrier)).min();
+        let paused_for = self.parts.iter().filter_map(|it| Some(it.progress?.paused_for)).max();
+        let progress = Progress {
+            barrier: barrier.unwrap_or(Barrier::Ready),
+            paused_for: paused_for.unwrap_or_default(),
+        };
+        Some(CommonProgress { progress, elapsed })
+    }
+
+    /// Returns the parts for which the common start still waits.
+    pub(crate) fn late_parts(&self) -> impl Iterator<Item = &Part> {
+        let waits = self.is_coordinated && self.common_start.is_none();
+        self.parts.iter().filter(move |it| waits && it.is_live() && it.progress.is_none())
+    }
+
+    /// Records the common start, if all nodes are ready for it and the attempt is not being stopped.
+    pub(crate) fn start_if_ready(&mut self, now: Timestamp) {
+        let is_due = self.is_coordinated && self.common_start.is_none() && self.stop.is_none();
+        if is_due && self.late_parts().next().is_none() {
+            self.common_start = Some(now);
+            let waiting = self.parts.iter_mut().filter(|it| it.stage == AttemptStage::Setup);
+            waiting.for_each(|it| it.stage = AttemptStage::Command);
         }
     }
 

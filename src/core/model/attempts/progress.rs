@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Attempt, AttemptStage, Millis, Part, Timestamp, is_default};
+use crate::model::{Millis, is_default};
 
 named_enum! {
     /// A condition on which the nodes of an attempt act only when it holds on all of them. Each implies the earlier ones.
@@ -36,37 +36,4 @@ pub struct CommonProgress {
     pub progress: Progress,
     /// The time since the common start. A node that learns of the start late thus still has the same time limit.
     pub elapsed: Millis,
-}
-
-impl Attempt {
-    /// Returns the progress of all nodes together, or `None` before the common start.
-    #[doc(hidden)]
-    pub fn common_progress(&self, now: Timestamp) -> Option<CommonProgress> {
-        let elapsed = now.since(self.common_start?);
-        let executing = self.parts.iter().filter(|it| it.is_live());
-        let executing = executing.filter(|it| it.stage != AttemptStage::Upload);
-        let barrier = executing.filter_map(|it| Some(it.progress?.barrier)).min();
-        let paused_for = self.parts.iter().filter_map(|it| Some(it.progress?.paused_for)).max();
-        let progress = Progress {
-            barrier: barrier.unwrap_or(Barrier::Ready),
-            paused_for: paused_for.unwrap_or_default(),
-        };
-        Some(CommonProgress { progress, elapsed })
-    }
-
-    /// Returns the parts for which the common start still waits.
-    pub(crate) fn late_parts(&self) -> impl Iterator<Item = &Part> {
-        let waits = self.is_coordinated && self.common_start.is_none();
-        self.parts.iter().filter(move |it| waits && it.is_live() && it.progress.is_none())
-    }
-
-    /// Records the common start, if all nodes are ready for it and the attempt is not being stopped.
-    pub(crate) fn start_if_ready(&mut self, now: Timestamp) {
-        let is_due = self.is_coordinated && self.common_start.is_none() && self.stop.is_none();
-        if is_due && self.late_parts().next().is_none() {
-            self.common_start = Some(now);
-            let waiting = self.parts.iter_mut().filter(|it| it.stage == AttemptStage::Setup);
-            waiting.for_each(|it| it.stage = AttemptStage::Command);
-        }
-    }
 }
