@@ -100,7 +100,7 @@ class Results(ClusterTest):
 
     def test_a_crash_is_not_blamed_on_the_artifact_that_it_never_wrote(self) -> None:
         ended = self.task(self.finish("FAILED", "echo loss is NaN; exit 3", "--artifacts", "out"))["ended"]
-        self.assertEqual((ended["reason"], ended["exit_code"], ended["message"]), ("EXIT", 3, None))
+        self.assertEqual((ended["reason"], ended["exit_code"], ended["message"]), ("EXIT", 3, "loss is NaN"))
 
     def test_sweep_values_reach_artifact_checkpoint_and_output_paths(self) -> None:
         script = self.dir / "job.sh"
