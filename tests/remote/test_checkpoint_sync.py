@@ -51,8 +51,9 @@ class CheckpointSync(CheckpointTest):
             for step in $(seq $((3 - DRIGS_NODE))); do mkdir step-$step; echo $step.$DRIGS_NODE >step-$step/shard-$DRIGS_NODE; done
             sleep 600"""
         job = self.submit("--nodes", 2, "--artifacts", "out", "--", "sh", "-ec", script)
-        self.wait_for_checkpoint(job, "step-3/shard-0")
+        self.wait_for_checkpoint(job, "step-2/shard-0")
         self.wait_for_checkpoint(job, "step-2/shard-1")
+        self.assertNotIn("step-3", str(self.cluster.json("artifacts", "--checkpoint", job)))
         self.cluster.drigs("requeue", job)
         self.cluster.wait_for_state(job, "COMPLETED")
         for node in range(2):
