@@ -219,7 +219,9 @@ impl Sequel {
         self.has_step |= position == Some(0);
         let similar = self.shapes.entry(text.replace(char::is_numeric, "")).or_default();
         similar.insert(text.to_owned());
-        self.shows_work |= similar.len() >= LOOP_LINES || has_any(text, RECOVERIES);
+        // Lines of numbers alone can be data in a report about the failure.
+        let is_loop = similar.len() >= LOOP_LINES && text.contains(char::is_alphabetic);
+        self.shows_work |= is_loop || has_any(text, RECOVERIES);
     }
 }
 

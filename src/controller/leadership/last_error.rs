@@ -227,6 +227,7 @@ pub(super) mod tests {
             "saved an emergency checkpoint at step 100\ndone",
             "step 17 on rank 0\nstep 17 on rank 2",
             "wandb: epoch 3\nwandb: loss 0.5",
+            &String::from_iter((0..30).map(|it| format!("{it}\n"))),
         ] {
             assert_eq!(after(exit).as_deref(), Some(ERROR), "{exit}");
         }
