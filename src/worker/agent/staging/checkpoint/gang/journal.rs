@@ -192,7 +192,7 @@ impl Recorder {
         let (path, now) = (parent.join(name), micros(SystemTime::now()));
         let is_followed = self.is_followed(&path) && !name.as_os_str().is_empty();
         if event == ReadFlags::OPEN {
-            return self.on_open(&parent, &path);
+            return self.on_open(&path);
         }
         match event.contains(ReadFlags::ISDIR) {
             _ if !is_followed || event.contains(ReadFlags::OPEN) => {}
@@ -210,12 +210,9 @@ impl Recorder {
     }
 
     /// Once a [found](Self::found) file is opened again, its next close is that of another write.
-    fn on_open(&mut self, parent: &Path, path: &Path) {
+    fn on_open(&mut self, path: &Path) {
         if self.found.remove(path) == Some(true) {
             self.found.insert(path.to_owned(), false);
-        }
-        if self.found.range(parent.to_owned()..).next().is_none_or(|it| !it.0.starts_with(parent)) {
-            self.open(parent).inspect(|it| _ = self.add_watch(it, WatchFlags::empty()));
         }
     }
 
@@ -247,9 +244,8 @@ impl Recorder {
     fn watch(&mut self, top: PathBuf, appeared: Option<Micros>) {
         let mut pending = vec![top];
         while let Some(dir) = pending.pop() {
-            let opens = if appeared.is_some() { WatchFlags::OPEN } else { WatchFlags::empty() };
             let Some(opened) = self.open(&dir) else { continue };
-            match self.add_watch(&opened, opens) {
+            match self.add_watch(&opened) {
                 Ok(watch) => _ = self.directories.insert(watch, dir.clone()),
                 Err(Errno::NOSPC | Errno::NOMEM) => {
                     let problem =
@@ -278,7 +274,8 @@ impl Recorder {
         user::open_dir(&self.root).ok()?.open_dir(Path::new(".").join(dir)).ok()
     }
 
-    fn add_watch(&self, dir: &Dir, more: WatchFlags) -> Result<i32, Errno> {
+    /// inotify merges equal events that follow each other, so the opening of a file has to separate two of its writes.
+    fn add_watch(&self, dir: &Dir) -> Result<i32, Errno> {
         let inotify = self.inotify.as_ref().filter(|_| self.directories.len() < MAX_ENTRIES);
         let events =
             WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::CLOSE_WRITE;
@@ -286,7 +283,7 @@ impl Recorder {
         inotify::add_watch(
             inotify.ok_or(Errno::NOSPC)?,
             path,
-            events | WatchFlags::MOVE_SELF | more,
+            events | WatchFlags::MOVE_SELF | WatchFlags::OPEN,
         )
     }
 
@@ -317,14 +314,14 @@ mod tests {
         let start =
             || Journal::start(top.path().into(), &[String::from("./out")], log.path(), None);
         let (journal, path) = (start(), |name: &str| top.path().join(name));
-        for step in 1..=20 {
-            fs::create_dir_all(path("out/one")).unwrap();
-            fs::write(path("out/one/shard1.pt"), "x").unwrap();
-            // Two writes before a new directory is watched would count as one.
-            if step == 1 {
-                journal.read();
-            }
-        }
+        let write = || fs::write(path("out/one/shard1.pt"), "x").unwrap();
+        fs::create_dir_all(path("out/one")).unwrap();
+        write();
+        // Two writes before a new directory is watched would count as one.
+        journal.read();
+        let delayed_thread = journal.0.lock();
+        (2..=20).for_each(|_| write());
+        drop(delayed_thread);
         fs::create_dir_all(path("out/tmp/deep"))
             .and_then(|()| fs::create_dir(path("other")))
             .unwrap();
