@@ -1,4 +1,4 @@
-//! One node's side of a gang's snapshots: it scans its files, takes part in [rounds](super::rounds), and commits its last files.
+//! One node's side of a gang's snapshots: it scans its files, takes part in [rounds], and commits its last files.
 
 use std::{collections::BTreeMap, sync::Arc, time::SystemTime};
 
