@@ -93,6 +93,8 @@ pub fn send(delivery: &Delivery<'_>, mut find: impl FnMut() -> Vec<Stat>) -> Sen
     let outputs = outputs.filter_map(|it| Some((pipe(it.0, it.1)?, it))).into_map();
     let pipes = outputs.into_values().filter_map(open_pipe).take(MAX_PIPES).collect();
     let plan = make_plan(&all, &handlers, &others, signal);
+    // A shell that ignores the signal still blocks it while it handles another, such as the SIGCHLD of a suspended child.
+    let handlers = handlers.iter().map(|it| it.process).filter(|it| !it.ignores(signal)).collect();
     let forked = (!plan.is_settled()).then(|| SingleThreaded::prove()?.fork());
     let mut relay = Relay::new(signal, reaper, plan, all.iter().map(|it| it.process));
     match forked {
@@ -106,7 +108,7 @@ pub fn send(delivery: &Delivery<'_>, mut find: impl FnMut() -> Vec<Stat>) -> Sen
             ));
         }
     }
-    Sent { handlers: handlers.iter().map(|it| it.process).collect(), _pipes: pipes }
+    Sent { handlers, _pipes: pipes }
 }
 
 /// The processes that are neither among `handlers` nor among `others` get no signal.
