@@ -2,9 +2,15 @@
 
 import shutil
 import signal
+import subprocess
+import time
 
 from cluster import ClusterTest
 from drigs_testing import wait_for
+
+
+def threads_of(worker):
+    return subprocess.check_output(["ps", "-To", "comm", "-p", str(worker.process.pid)], text=True)
 
 
 class CheckpointTest(ClusterTest):
@@ -65,6 +71,44 @@ class CheckpointSync(CheckpointTest):
         worker.process.send_signal(signal.SIGUSR1)
         self.add_worker()
         self.cluster.wait_for_state(job, "COMPLETED")
+
+    def test_a_restarted_worker_still_waits_for_a_late_node_and_reports_the_saves_that_it_has_missed(self):
+        workers = [self.add_worker(), self.add_worker()]
+        script = """cd $DRIGS_CHECKPOINT_DIR; echo ready
+            for step in 1 2 3 4; do
+                until [ -e /var/tmp/save-$step ]; do sleep 0.1; done; printf $step >shard-$DRIGS_NODE.pt; touch /var/tmp/saved-$step
+            done; sleep 600"""
+        job = self.submit("--nodes", 2, "--", "sh", "-ec", script)
+        self.addCleanup(self.cluster.drigs, "cancel", job)
+
+        def save(step, *savers):
+            for it in savers:
+                it.shell(f"touch /var/tmp/save-{step}")
+                wait_for("the save", (it.dir / f"scratch/saved-{step}").exists)
+
+        def stored():
+            return [self.cluster.drigs("cp", "--checkpoint", f"{job}:shard-{it}.pt", "-", check=False).stdout for it in range(2)]
+
+        self.cluster.wait_for_output(job, "ready")
+        save(1, *workers)
+        wait_for("the first save", lambda: stored() == ["1", "1"])
+        workers[0].kill()
+        workers[0].start()
+        wait_for("the worker to follow the job", lambda: "journal" in threads_of(workers[0]))
+        self.cluster.wait_for_worker(workers[0])
+        save(2, workers[0])
+        time.sleep(8)
+        self.assertEqual(stored(), ["1", "1"])
+        save(2, workers[1])
+        wait_for("the second save", lambda: stored() == ["2", "2"])
+        self.assertNotIn("checkpoint sync", self.logs(job))
+
+        workers[0].kill()
+        save(3, *workers)
+        save(4, *workers)
+        workers[0].start()
+        wait_for("the last save", lambda: stored() == ["4", "4"])
+        self.cluster.wait_for_output(job, "the job saved while its worker was not running")
 
     def test_the_next_machine_has_the_same_directory_at_the_same_path(self):
         worker = self.add_worker()

@@ -44,6 +44,8 @@ pub struct Series {
     pub is_temporary: bool,
     /// How often the node has written it, or 0 if that is unknown.
     pub writes: u32,
+    /// Whether it changed while the worker was not running, so that `writes` may be too low.
+    pub is_undercounted: bool,
     pub written_at: Micros,
     /// The time between the last two writes.
     pub period: Option<Micros>,
@@ -179,6 +181,13 @@ impl History {
         self.compare(statuses).iter().any(|it| !it.changed.is_empty())
     }
 
+    /// Whether a node cannot tell how often it has written its shard, although only that shows which save the shard is from.
+    pub fn has_lost_count(&self, status: &Status) -> bool {
+        let is_shared = |id| self.nodes.iter().filter(|it| it.series.contains_key(id)).count() > 1;
+        let mut all = status.series.iter().filter(|it| self.is_split && is_shared(it.0));
+        all.any(|(_, it)| it.is_undercounted && it.steps.len() < 2)
+    }
+
     /// Returns the history after the files of `statuses` were stored with this `verdict`.
     pub fn after(&self, statuses: &[Status], verdict: &Verdict) -> History {
         let nodes = self.compare(statuses);
@@ -192,8 +201,7 @@ impl History {
         let shared = shared_series(&nodes);
         let is_in_step = |id: &SeriesId| {
             let writers = shared.get(id).into_iter().flatten().map(|it| &nodes[*it]);
-            let leads = writers.clone().map(|it| it.lead(*id)).into_set();
-            leads.len() <= 1 && !writers.into_iter().any(|it| it.has_restarted(*id))
+            writers.map(|it| it.lead(*id)).into_set().len() <= 1
         };
         let is_addition =
             nodes.iter().all(|it| it.changed.is_empty() || it.saved.series.is_empty());
@@ -252,23 +260,10 @@ impl Node<'_> {
         series.is_unfinished || at.is_some_and(|at| self.time(series.written_at) + QUIET > at)
     }
 
-    /// Whether the worker has restarted, and so counts the writes of a series from 0 again.
-    fn has_restarted(&self, id: SeriesId) -> bool {
-        self.changed
-            .get(&id)
-            .zip(self.saved.series.get(&id))
-            .is_some_and(|(now, old)| now.writes < old.stored)
-    }
-
     /// Returns how often the node has written a series since the nodes were last in step.
     fn lead(&self, id: SeriesId) -> u32 {
         let count = self.saved.series.get(&id).copied().unwrap_or_default();
-        let writes = match self.changed.get(&id) {
-            Some(_) if self.has_restarted(id) => count.stored + 1,
-            Some(series) => series.writes,
-            None => count.stored,
-        };
-        writes.saturating_sub(count.base)
+        self.changed.get(&id).map_or(count.stored, |it| it.writes).saturating_sub(count.base)
     }
 
     /// Judges a node that has written nothing while `savers` have, and shares no series with them.
@@ -342,7 +337,12 @@ fn compare_writers(
             (Some(_), _) => {
                 node.status.series.get(&id).is_some_and(|it| it.steps.last() == all.last())
             }
-            (None, Some(own)) => node.lead(id) >= lead || own.digest == newest.digest,
+            (None, Some(own)) => {
+                let is_recent = node.time(own.written_at) + QUIET > saved_at;
+                node.lead(id) >= lead
+                    || own.digest == newest.digest
+                    || (own.is_undercounted && is_recent)
+            }
             (None, None) => lead > 0 && node.lead(id) >= lead,
         };
         let idle_since = node.status.series.get(&id).map_or(0, |it| it.written_at);

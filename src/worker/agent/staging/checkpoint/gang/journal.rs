@@ -8,18 +8,20 @@ use std::{
     mem::MaybeUninit,
     os::{
         fd::{AsFd as _, AsRawFd as _, OwnedFd},
-        unix::ffi::OsStrExt as _,
+        unix::{ffi::OsStrExt as _, fs::FileExt as _},
     },
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, SystemTime},
 };
 
+use cap_std::fs::MetadataExt as _;
 use parking_lot::Mutex;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
 
-use super::super::changes::{Micros, Move, hash, micros};
+use super::super::changes::{Micros, Move, SECOND, hash, micros};
 use crate::agent::staging::user;
 use crate::data::checkpoint_dir::names::series;
 use crate::system::{account::Account, sys};
@@ -43,9 +45,11 @@ pub struct Recorded {
 }
 
 /// The writes of the files whose paths differ only in their steps.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Writes {
     pub count: u32,
+    /// Whether a file or its directory changed while the worker was not running. That counts as one write, but may have been several.
+    pub is_undercounted: bool,
     /// The time between the last two.
     pub period: Option<Micros>,
     at: Micros,
@@ -65,6 +69,21 @@ struct Recorder {
     recorded: Recorded,
     /// Keeps the moves across a restart of the worker.
     log: Option<File>,
+    /// Keeps the writes in the same way, with the time until which they are counted.
+    counts: Option<File>,
+    /// Whether `counts` is outdated.
+    has_new_writes: bool,
+}
+
+/// Why a directory that may have files is watched only now.
+#[derive(Clone, Copy)]
+enum Delay {
+    /// The attempt is starting, so its files were given to it.
+    Start,
+    /// The directory has just appeared, so its files are new.
+    Appeared,
+    /// The worker has restarted, and had counted the writes until this time.
+    Restart(Micros),
 }
 
 impl Journal {
@@ -75,7 +94,18 @@ impl Journal {
         log: &Path,
         account: Option<Account>,
     ) -> Journal {
-        let log = File::options().read(true).append(true).create(true).open(log).ok();
+        let mut options = File::options();
+        options.read(true).write(true).create(true);
+        let counts = options.open(log.with_extension("counts")).ok();
+        let log = options.append(true).open(log).ok();
+        let saved = counts.as_ref().and_then(|it| {
+            serde_json::Deserializer::from_reader(BufReader::new(it)).into_iter().next()
+        });
+        let (delay, writes) = match saved {
+            None => (Delay::Start, BTreeMap::new()),
+            Some(Ok((at, writes))) => (Delay::Restart(at), writes),
+            Some(Err(_)) => (Delay::Restart(0), BTreeMap::new()),
+        };
         let patterns =
             patterns.iter().map(|it| Path::new(it).iter().filter(|it| *it != ".").collect());
         let mut recorder = Recorder {
@@ -85,8 +115,10 @@ impl Journal {
             directories: BTreeMap::new(),
             found: BTreeMap::new(),
             cookie: None,
-            recorded: Recorded::default(),
+            recorded: Recorded { writes, ..Recorded::default() },
             log: None,
+            counts,
+            has_new_writes: true,
         };
         let lines = log.iter().flat_map(|it| BufReader::new(it).lines().map_while(Result::ok));
         lines
@@ -101,7 +133,7 @@ impl Journal {
                     Ok(Arc::new(inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?))
                 });
             if let Ok(inotify) = &opened {
-                weak.upgrade()?.lock().begin(inotify.clone());
+                weak.upgrade()?.lock().begin(inotify.clone(), delay);
             }
             let _ = started.send(opened.as_ref().err().map(ToString::to_string));
             let inotify = opened.ok()?;
@@ -123,7 +155,7 @@ impl Journal {
     /// Returns everything that has happened until now. Call it as the job's user.
     pub fn read(&self) -> Recorded {
         let mut recorder = self.0.lock();
-        recorder.catch_up();
+        recorder.catch_up_and_save();
         recorder.recorded.clone()
     }
 }
@@ -137,7 +169,7 @@ impl Recorded {
         if self.writes.len() < MAX_ENTRIES || self.writes.contains_key(&slot(path)) {
             let it = self.writes.entry(slot(path)).or_default();
             let period = (it.count > 0).then(|| now.saturating_sub(it.at));
-            *it = Writes { count: it.count.saturating_add(1), period, at: now };
+            *it = Writes { count: it.count.saturating_add(1), period, at: now, ..*it };
         }
     }
 
@@ -158,9 +190,27 @@ impl Recorded {
 }
 
 impl Recorder {
-    fn begin(&mut self, inotify: Arc<OwnedFd>) {
+    fn begin(&mut self, inotify: Arc<OwnedFd>, delay: Delay) {
         self.inotify = Some(inotify);
-        self.watch(PathBuf::new(), None);
+        self.watch(PathBuf::new(), delay);
+        self.catch_up_and_save();
+    }
+
+    fn catch_up_and_save(&mut self) {
+        self.catch_up();
+        if std::mem::take(&mut self.has_new_writes)
+            && let Some(file) = &self.counts
+            && let Ok(json) =
+                serde_json::to_vec(&(micros(SystemTime::now()), &self.recorded.writes))
+        {
+            // The reader ignores the rest of a longer earlier version.
+            self.has_new_writes = file.write_all_at(&json, 0).is_err();
+        }
+    }
+
+    fn count(&mut self, path: &Path, now: Micros) {
+        self.recorded.count(path, now);
+        self.has_new_writes = true;
     }
 
     fn catch_up(&mut self) {
@@ -173,7 +223,7 @@ impl Recorder {
         }
         // The job may create its directory, or delete it and create it again.
         if !self.directories.values().any(|it| it.as_os_str().is_empty()) {
-            self.watch(PathBuf::new(), Some(micros(SystemTime::now())));
+            self.watch(PathBuf::new(), Delay::Appeared);
         }
     }
 
@@ -202,7 +252,7 @@ impl Recorder {
             }
             false if event.intersects(ReadFlags::CLOSE_WRITE | ReadFlags::MOVED_TO) => {
                 if self.found.remove(&path).is_none() {
-                    self.recorded.count(&path, now);
+                    self.count(&path, now);
                 }
             }
             false => _ = self.found.remove(&path),
@@ -217,6 +267,7 @@ impl Recorder {
     }
 
     fn on_directory(&mut self, path: PathBuf, event: ReadFlags, cookie: u32, now: Micros) {
+        self.has_new_writes = true;
         let last = self.recorded.moves.last();
         let new = if event.intersects(ReadFlags::DELETE | ReadFlags::MOVED_FROM) {
             self.directories.retain(|_, it| !it.starts_with(&path));
@@ -230,7 +281,7 @@ impl Recorder {
             let new = last
                 .filter(|_| is_renamed)
                 .map(|it| Move { to: Some(path.clone().into()), ..it.clone() });
-            self.watch(path, Some(now));
+            self.watch(path, Delay::Appeared);
             new
         };
         let Some(new) = new else { return };
@@ -240,10 +291,10 @@ impl Recorder {
         self.recorded.add(new);
     }
 
-    /// Watches `top` and the directories in it. If it has `appeared` at some time, its files count as written then.
-    fn watch(&mut self, top: PathBuf, appeared: Option<Micros>) {
-        let mut pending = vec![top];
-        while let Some(dir) = pending.pop() {
+    /// Watches `top` and the directories in it, and counts the writes that it has missed.
+    fn watch(&mut self, top: PathBuf, delay: Delay) {
+        let (mut pending, now) = (vec![(top, false)], micros(SystemTime::now()));
+        while let Some((dir, has_changed)) = pending.pop() {
             let Some(opened) = self.open(&dir) else { continue };
             match self.add_watch(&opened) {
                 Ok(watch) => _ = self.directories.insert(watch, dir.clone()),
@@ -256,14 +307,28 @@ impl Recorder {
             }
             for entry in opened.entries().into_iter().flatten().flatten() {
                 let path = dir.join(entry.file_name());
-                match (entry.file_type().is_ok_and(|it| it.is_dir()), appeared) {
-                    _ if !self.is_followed(&path) => {}
-                    (true, _) => pending.push(path),
-                    (false, Some(now)) if self.found.len() < MAX_ENTRIES => {
-                        self.recorded.count(&path, now);
-                        self.found.insert(path, false);
-                    }
-                    (false, _) => {}
+                let is_new = match delay {
+                    _ if !self.is_followed(&path) => continue,
+                    Delay::Start => false,
+                    Delay::Appeared => true,
+                    Delay::Restart(at) => entry.metadata().is_ok_and(|it| {
+                        it.ctime() * SECOND.cast_signed() + it.ctime_nsec() / 1000
+                            > at.cast_signed()
+                    }),
+                };
+                if entry.file_type().is_ok_and(|it| it.is_dir()) {
+                    pending.push((path, has_changed || is_new));
+                    continue;
+                }
+                if is_new && self.found.len() < MAX_ENTRIES {
+                    self.count(&path, now);
+                    self.found.insert(path.clone(), false);
+                }
+                if matches!(delay, Delay::Restart(_)) && (has_changed || is_new) {
+                    self.recorded
+                        .writes
+                        .entry(slot(&path))
+                        .and_modify(|it| it.is_undercounted = true);
                 }
             }
         }
@@ -340,5 +405,30 @@ mod tests {
             [("out/tmp".into(), Some("out/step-1".into())), ("out/step-1".into(), None)]
         );
         assert_eq!(start().read().moves, recorded.moves);
+    }
+
+    #[test]
+    fn a_restart_keeps_the_counts_and_marks_only_what_changed_meanwhile() {
+        let (top, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let start = || Journal::start(top.path().into(), &[], &data.path().join("log"), None);
+        let write = |name: &str| fs::write(top.path().join(name), "x").unwrap();
+        let counts = |journal: &Journal| {
+            let all = ["given", "same", "changed"].map(|it| journal.read().writes(Path::new(it)));
+            all.map(|it| (it.count, it.is_undercounted))
+        };
+        write("given");
+        let journal = start();
+        ["same", "changed", "same"].into_iter().for_each(write);
+        assert_eq!(counts(&journal), [(0, false), (2, false), (1, false)]);
+        // The thread may hold the journal for a moment longer.
+        journal.0.lock().counts = None;
+        drop(journal);
+        std::thread::sleep(crate::system::clock::CLOCK_TICK * 2);
+        write("changed");
+
+        let journal = start();
+        assert_eq!(counts(&journal), [(0, false), (2, false), (2, true)]);
+        ["same", "changed"].into_iter().for_each(write);
+        assert_eq!(counts(&journal), [(0, false), (3, false), (3, true)]);
     }
 }

@@ -180,10 +180,20 @@ impl Node {
         let look = move || Ok((observer.look(&scanner, &mut tally, chosen.as_ref()), tally));
         let (look, tally) = user::run(source.scanner.plan.account.as_ref(), look).await?;
         self.tally = tally;
-        if let Some(problem) = &look.problem
+        let problem = match &look.problem {
+            Some(it) => Some((
+                it.as_str(),
+                "free inotify instances and watches on this machine, or raise their limits",
+            )),
+            None => self.snapshot.1.has_lost_count(&look.status).then_some((
+                "the job saved while its worker was not running",
+                "`drigs requeue` between two saves ends that risk",
+            )),
+        };
+        if let Some((cause, remedy)) = problem
             && !std::mem::replace(&mut self.has_noted_problem, true)
         {
-            source.warn(format!("checkpoint sync cannot follow this node's writes ({problem}), so a snapshot can have shards of different saves; free inotify instances and watches on this machine, or raise their limits"));
+            source.warn(format!("checkpoint sync cannot follow this node's writes ({cause}), so a snapshot can have shards of different saves; {remedy}"));
         }
         Ok(look)
     }

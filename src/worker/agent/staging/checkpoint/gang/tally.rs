@@ -81,6 +81,7 @@ impl Tally {
                     if writes.count > series.writes {
                         (series.writes, series.period) = (writes.count, writes.period);
                     }
+                    series.is_undercounted |= writes.is_undercounted;
                     series.class = series.class.min(class);
                     series.written_at =
                         series.written_at.max(seen.map_or(KEPT, |it| it.written_at));

@@ -147,3 +147,19 @@ fn nodes_that_share_a_disk_agree() {
     (gang.series(1, 's').writes, gang.series(1, 's').digest) = (0, 0);
     assert_eq!((gang.at(30), gang.history.is_split), (String::from("whole"), false));
 }
+
+#[test]
+fn writes_that_a_stopped_worker_has_missed_are_reported_and_hold_up_no_later_save() {
+    let mut gang = Gang::new(2);
+    assert_eq!(gang.write(10.0, &[0, 1], 's').write(10.0, &[0], 'o').at(13), "whole");
+    gang.series(0, 'o').is_undercounted = true;
+    assert!(!gang.history.has_lost_count(&gang.statuses[0]), "no other node writes that file");
+
+    gang.write(20.0, &[1], 's').write(30.0, &[0, 1], 's').series(0, 's').is_undercounted = true;
+    assert!(gang.history.has_lost_count(&gang.statuses[0]));
+    assert!(!gang.history.has_lost_count(&gang.statuses[1]));
+    assert_eq!(gang.at(33), "whole");
+    assert_eq!(gang.write(40.0, &[0], 's').at(45), "late {1}");
+    assert_eq!(gang.write(46.0, &[1], 's').at(49), "whole");
+    assert_eq!(gang.write(50.0, &[1], 's').at(55), "late {0}");
+}
