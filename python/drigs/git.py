@@ -15,6 +15,8 @@ from drigs import ignore
 REPOSITORY_VARIABLES = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_COMMON_DIR")
 #: The cluster's limits on a commit's history, and on the bytes of a name.
 MAX_COMMITS, MAX_TAGS, MAX_SUBMODULES, MAX_NAME = 2_000_000, 32, 16, 255
+#: A file name that only a rule for all files matches.
+ANY_NAME = "\x01" * 8
 
 #: The names in each directory that Git tracks or would add; or the `.gitignore` files; or None, if nothing is ignored.
 Rules = dict[Path, set[str]] | ignore.Patterns | None
@@ -71,6 +73,13 @@ def ignores(rules: Rules, path: Path, is_directory: bool) -> bool:
     if isinstance(rules, dict):
         return path.name not in rules.get(path.parent, ())
     return rules is not None and ignore.excludes(rules, path, is_directory)
+
+
+def is_ignored_directory(directory: Path, top: Path) -> bool:
+    """Whether Git ignores `directory` or everything in it, apart from exceptions and tracked files."""
+    repository = _repository(directory)
+    rules = read(_excludes(repository, []) if repository else (), repository or top, directory, [])
+    return ignores(rules, directory / ANY_NAME, False)
 
 
 def state(uploaded: Iterable[str]) -> dict[str, str | bool]:

@@ -65,19 +65,27 @@ class Selection:
             return {name: real} if real.is_file() else {}
         above = reversed(name.parents) if path.is_relative_to(here) else ()
         own = tuple(rule for it in above for rule in ignore.read(here / it / ignore.DRIGSIGNORE, it, self.warnings))
-        files, left_out = self._walk(real, name, git.rules_for(real, here if real.is_relative_to(here) else real, self.warnings), own)
+        top = here if real.is_relative_to(here) else real
+        files, left_out = self._walk(real, name, git.rules_for(real, top, self.warnings), own)
 
         def is_all_ignored() -> bool:
             return not files and {reason for _, reason in left_out.values()} == {BY_GIT}
 
         # Naming a directory overrides the rules that ignore all of it: first those from above, and then its own.
-        if is_all_ignored():
+        # Where the same goes for the whole project, the exceptions are its list of files.
+        is_ignored = not here.is_relative_to(real) and git.is_ignored_directory(real, top)
+        is_ignored = is_ignored and not (top == here and git.is_ignored_directory(here, top))
+        ignores_itself, tracked = False, files
+        if is_ignored or is_all_ignored():
             if here.is_relative_to(real):
                 remedy = "list those to leave out in .drigsignore"
                 self.warnings.append(f"Git ignores everything in {path}, so ignored files are uploaded; {remedy}")
-            files, left_out = self._walk(real, name, git.read((), real, real, self.warnings), own)
-        if is_all_ignored():
+            rules = git.read((), real, real, self.warnings)
+            ignores_itself = is_ignored and git.ignores(rules, real / git.ANY_NAME, False)
+            files, left_out = self._walk(real, name, rules, own)
+        if ignores_itself or is_all_ignored():
             files, left_out = self._walk(real, name, None, own)
+        files, left_out = tracked | files, {it: why for it, why in left_out.items() if it not in tracked}
         if left_out and not files:
             self.warnings.append(f"all files in {path} are left out; see its .drigsignore files")
         self.left_out.update(left_out)

@@ -163,6 +163,24 @@ class Files(unittest.TestCase):
         self.enter("project/raw")
         self.check(".", "a", "Git ignores everything")
 
+    def test_a_named_directory_is_uploaded_although_git_tracks_a_placeholder_in_it(self) -> None:
+        """userfrosting/UserFrosting#679, aicoe-aiops/project-template#11, directus/v8-archive#564."""
+        rules = ["/data/", "/data/*\n!/data/.gitkeep", "/data/**\n!/data/**/\n!/data/**/.gitkeep"]
+        for number, (file, rule) in enumerate([*((".gitignore", it) for it in rules), ("data/.gitignore", "*\n!.gitignore")]):
+            self.enter(f"project{number}")
+            write({".git/info/exclude": "*.pyc", file: rule})
+            write("data/.gitkeep data/a data/raw/.gitkeep data/raw/b src/a src/a.pyc")
+            git("init")
+            git("add", "--force", "data/.gitkeep", "data/raw/.gitkeep")
+            tracked = f"{file} data/.gitkeep data/raw/.gitkeep src/a"
+            self.check(". src", tracked)
+            self.check(". data", f"{tracked} data/a data/raw/b")
+
+    def test_a_project_that_lists_its_files_as_exceptions_keeps_that_list(self) -> None:
+        write({".gitignore": "*\n!*/\n!*.py", "src/a.py": "", "src/model.pt": ""})
+        git("init")
+        self.check("src", "src/a.py")
+
     def test_a_named_link_is_followed(self) -> None:
         write({"../store/a": "", "../store/b": "", "../store/c.tmp": "", ".drigsignore": "data/*.tmp"})
         os.symlink("../store", "data")

@@ -17,6 +17,9 @@ use drigs_core::model::{GitHistory, GitState, GitTag, Project};
 const REPOSITORY_VARIABLES: [&str; 4] =
     ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_COMMON_DIR"];
 
+/// A file name that only a rule for all files matches.
+const ANY_NAME: &str = "\x01\x01\x01\x01\x01\x01\x01\x01";
+
 /// Git's rules for the entries of one directory. All paths are canonical.
 #[derive(Clone, Debug)]
 pub enum Rules {
@@ -94,6 +97,11 @@ impl Rules {
         }
     }
 
+    /// Whether rules from [`Rules::read`] ignore everything in `directory`, apart from exceptions such as a `.gitkeep`.
+    pub fn ignores_new_files(&self, directory: &Path) -> bool {
+        self.ignores(&directory.join(ANY_NAME), false)
+    }
+
     /// Returns the entries that Git lists in `directory`. A file system that ignores case may spell them differently.
     pub fn listed(&self, directory: &Path) -> BTreeSet<PathBuf> {
         match self {
@@ -101,6 +109,17 @@ impl Rules {
             Rules::Patterns(_) | Rules::Disabled => BTreeSet::new(),
         }
     }
+}
+
+/// Whether Git ignores `directory` or everything in it, apart from exceptions and tracked files. `top` is that of [`Rules::new`].
+pub fn is_ignored_directory(directory: &Path, top: &Path) -> bool {
+    // The selection reports the ignore files that cannot be read.
+    let rules = match repository(directory) {
+        Some(top) => excludes(top, &mut Vec::new()).map(|it| (it, top)),
+        None => Ok((Patterns::default(), top)),
+    };
+    let rules = rules.and_then(|(above, top)| Rules::read(above, top, directory, &mut Vec::new()));
+    rules.is_ok_and(|it| it.ignores_new_files(directory))
 }
 
 /// Returns the commit of the repository that contains `directory`, or `None` if there is none or Git cannot tell.

@@ -9,7 +9,7 @@ use std::{
 
 use serde::Serialize;
 
-use super::git::Rules;
+use super::git::{Rules, is_ignored_directory};
 use super::patterns::{DRIGSIGNORE, Patterns};
 use drigs_core::model::Bytes;
 
@@ -125,7 +125,12 @@ impl Selection {
         let rules = Rules::new(&real, top, &mut found.warnings)?;
         found.walk(&real, name, rules, &own)?;
         // Naming a directory overrides the rules that ignore all of it: first those from above, and then its own.
-        if found.is_all_ignored() {
+        // Where the same goes for the whole project, the exceptions are its list of files.
+        let is_ignored = !here.starts_with(&real)
+            && is_ignored_directory(&real, top)
+            && !(real.starts_with(&here) && is_ignored_directory(&here, top));
+        let mut ignores_itself = false;
+        if is_ignored || found.is_all_ignored() {
             if here.starts_with(&real) {
                 found.warnings.push(format!(
                     "Git ignores everything in `{}`, so ignored files are uploaded; list those to leave out in .drigsignore",
@@ -133,9 +138,10 @@ impl Selection {
                 ));
             }
             let rules = Rules::read(Patterns::default(), &real, &real, &mut found.warnings)?;
+            ignores_itself = is_ignored && rules.ignores_new_files(&real);
             found.walk(&real, name, rules, &own)?;
         }
-        if found.is_all_ignored() {
+        if ignores_itself || found.is_all_ignored() {
             found.walk(&real, name, Rules::Disabled, &own)?;
         }
         if found.files.is_empty() && !found.left_out.is_empty() {
