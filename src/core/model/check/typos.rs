@@ -1,4 +1,4 @@
-//! Warns about sweeps and artifact paths that are valid, but probably not what the user meant.
+//! Warns about sweeps, variables and artifact paths that are valid, but probably not what the user meant.
 
 use crate::model::{
     JobSpec, Sweep, jobs::sweep, path_pattern::PathValues, submit_context::SCRIPT, text::shorten,
@@ -19,6 +19,7 @@ pub fn warnings(spec: &JobSpec) -> Vec<String> {
     let of_sweep = spec.sweep.as_deref().into_iter().flat_map(of_sweep);
     of_sweep
         .chain([artifact_list(spec), unexpanded_path(spec), recursive_pattern(spec)])
+        .chain([unexpanded_variable(spec)])
         .flatten()
         .map(shorten)
         .collect()
@@ -144,6 +145,29 @@ fn unexpanded_path(spec: &JobSpec) -> Option<String> {
     })
 }
 
+/// Returns a warning if one of DRIGS's variables, such as `$DRIGS_CHECKPOINT_DIR`, is in an argument or value that no shell reads.
+fn unexpanded_variable(spec: &JobSpec) -> Option<String> {
+    let is_shell_code = |index: usize| {
+        spec.command[..index].split_last().is_some_and(|(option, before)| {
+            option.starts_with('-')
+                && option.ends_with('c')
+                && before.iter().any(|it| it.ends_with("sh"))
+        })
+    };
+    let arguments = spec.command.iter().enumerate().filter(|(index, _)| !is_shell_code(*index));
+    let arguments = arguments.map(|(_, word)| (String::from("an argument"), word));
+    let values = spec.env.iter().filter(|(name, _)| !name.starts_with("DRIGS_"));
+    let values = values.map(|(name, value)| (format!("the variable {name}"), value));
+    arguments.chain(values).filter(|it| !sweep::is_program_text(it.1)).find_map(|(place, text)| {
+        let mut names = text.split('$').skip(1).map(|it| it.trim_start_matches(['{', '(']));
+        let name = names.find(|it| it.starts_with("DRIGS_"))?;
+        let name = name.split(|it: char| !it.is_ascii_alphanumeric() && it != '_').next()?;
+        Some(format!(
+            "${name} is not expanded in {place}, so the program gets that text; let a shell expand it, as in `-- sh -c 'exec PROGRAM \"${name}\"'`"
+        ))
+    })
+}
+
 fn recursive_pattern(spec: &JobSpec) -> Option<String> {
     // At the end it makes no difference, because a directory is stored with all its contents.
     let path =
@@ -241,6 +265,29 @@ mod tests {
         check(&spec, "the sweep placeholder {lr} is not replaced in the working directory");
         spec.env.insert("RUN".into(), "lr-{lr}".into());
         check(&spec, "the sweep placeholder {lr} is not replaced in the variable RUN");
+    }
+
+    /// d2iq-archive/marathon#3416 and #1828, microsoft/pai#818.
+    #[test]
+    fn a_variable_that_no_shell_reads_is_found() {
+        let spec = |words: &[&str]| JobSpec { sweep: None, ..job(&[], words) };
+        let found = "$DRIGS_CHECKPOINT_DIR is not expanded in an argument";
+        for (words, start) in [
+            (&["sh", "train.sh", "--output_dir", "$DRIGS_CHECKPOINT_DIR"][..], found),
+            (&["train", "out=${DRIGS_CHECKPOINT_DIR}/a"], found),
+            (&["train", "--out=$HOME/$(DRIGS_CHECKPOINT_DIR)"], found),
+            (&["train", "-c", "$DRIGS_CHECKPOINT_DIR"], found),
+            (&["sh", "-c", "train \"$1\"", "-", "$DRIGS_CHECKPOINT_DIR"], found),
+            (&["sh", "-c", "train $DRIGS_CHECKPOINT_DIR"], ""),
+            (&["env", "/bin/bash", "-lc", "./task-$DRIGS_TASK_ID"], ""),
+            (&["train", "out=${oc.env:DRIGS_CHECKPOINT_DIR}", "$1"], ""),
+            (&["printenv", "DRIGS_CHECKPOINT_DIR"], ""),
+        ] {
+            check(&spec(words), start);
+        }
+        let mut spec = spec(&["train"]);
+        spec.env.insert("OUT".into(), "$DRIGS_CHECKPOINT_DIR/a".into());
+        check(&spec, "$DRIGS_CHECKPOINT_DIR is not expanded in the variable OUT");
     }
 
     #[test]
