@@ -1,5 +1,6 @@
 """A program that handles the stop signal gets it once, keeps its child processes, and has the whole grace period."""
 
+import shlex
 import shutil
 from pathlib import Path
 
@@ -27,6 +28,31 @@ signal.signal(signal.SIGTERM, lambda *_: sys.exit("saved 1"))
 for _ in range(30): threading.Thread(target=time.sleep, args=[600], daemon=True).start()
 threading.Timer(0.2, print, ["ready"]).start()
 time.sleep(600)'"""
+# As Lightning does, the first rank starts the second, and passes the signal on. With `waits`, it first needs an answer from it.
+RANKS = """import os, signal, subprocess, sys, time
+signals = []
+signal.signal(signal.SIGTERM, lambda *_: signals.append(1))
+if "RANK_1" in os.environ:
+    print(flush=True)
+    print(input(), flush=True)
+else:
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+    second = subprocess.Popen([sys.executable, *sys.argv], env={**os.environ, "RANK_1": ""}, **pipes)
+    second.stdout.readline()
+    print("ready", flush=True)
+while not signals:
+    time.sleep(0.01)
+if "RANK_1" in os.environ:
+    time.sleep(1)
+    sys.exit(f"saved {len(signals)}")
+if sys.argv[1] != "waits":
+    second.terminate()
+second.stdin.write(b"\\n")
+second.stdout.readline()
+if sys.argv[1] == "waits":
+    second.terminate()
+second.wait()
+"""
 
 
 class StopTest(ClusterTest):
@@ -60,6 +86,9 @@ class StopSignal(StopTest):
     def test_the_signal_arrives_once_whatever_a_trap_does(self):
         """A second signal can kill a program that has reset its handler: https://github.com/ai2cm/ace/pull/1425."""
         self.check(it.format(f"{RUN} train fork") for it in SCRIPTS)
+
+    def test_a_rank_that_the_first_has_started_continues_and_gets_the_signal_once(self):
+        self.check(f"echo {shlex.quote(RANKS)} >ranks.py; python3 ranks.py {it}" for it in ("forwards", "waits"))
 
     def test_the_signal_interrupts_the_main_thread(self):
         self.check(it.format(THREADED) for it in ["{}", *SCRIPTS])

@@ -51,6 +51,10 @@ pub fn accepts(process: Process, signal: i32) -> bool {
     mask.is_some_and(|it| (it >> (signal - 1)) & 1 == 0) && process.is_alive()
 }
 
+pub fn is_traced(process: Process) -> bool {
+    numbers(process.pid, "status", "TracerPid:").iter().any(|it| *it != 0)
+}
+
 pub fn is_fork(process: Process) -> bool {
     let stat = read(process.pid, "stat");
     let flags = stat.rsplit_once(") ").and_then(|it| it.1.split(' ').nth(6)?.parse::<u32>().ok());

@@ -4,6 +4,7 @@
 
 pub(super) mod facts;
 mod plan;
+mod ranks;
 mod relay;
 
 use std::{
@@ -14,12 +15,12 @@ use std::{
 
 use rustix::process::Signal;
 
-pub(super) use self::relay::wait_briefly;
 use self::{
     facts::{open_pipe, pipe},
     plan::{Node, Plan, Role},
     relay::{Relay, Report},
 };
+pub(super) use self::{ranks::is_rank_of, relay::wait_briefly};
 use super::tree;
 use crate::data::attempt_dir::{AttemptDir, create_private};
 use crate::system::clock::CLOCK_TICK;

@@ -12,6 +12,7 @@ use rustix::process::Signal;
 use super::{
     facts::{self, Awaited},
     plan::{Plan, Role, State},
+    ranks::is_peer_of,
 };
 use crate::system::process::{self, Process, Stat};
 use crate::system::sys;
@@ -58,7 +59,7 @@ struct Member {
     calls_left: u32,
     has_received: bool,
     waiting_since: Option<Instant>,
-    /// Whether it is a launcher that cannot be traced, and has not got the signal yet.
+    /// Whether it is a launcher that is not traced, and has not got the signal yet.
     may_forward_unseen: bool,
     /// Until when it is suspended because of such a launcher.
     suspended_until: Option<Instant>,
@@ -145,6 +146,11 @@ impl Relay {
             // It would otherwise start its next command when a child ends.
             self.awaited.insert(Thread(process.pid), programs);
             threads = vec![process.pid];
+        } else if is_launcher
+            && programs.iter().any(|it| is_peer_of(self.members[*it].process, process))
+        {
+            // Tracing would delay its signal to the other ranks, which would then be in another collective call.
+            return self.members[index].may_forward_unseen = true;
         } else if is_launcher {
             self.members[index].calls_left = MAX_CALLS;
         } else if !(self.plan.handles(index) && self.plan.has_handler_above(index)) {
@@ -269,7 +275,7 @@ impl Relay {
         std::mem::take(&mut self.held).into_iter().for_each(|it| self.handle(it.0, it.1));
     }
 
-    /// Suspends the programs below a process that is about to handle the signal, if it cannot be traced.
+    /// Suspends the programs below a process that is about to handle the signal, if it is not traced.
     fn suspend_programs(&mut self, launcher: usize) {
         if !std::mem::take(&mut self.members[launcher].may_forward_unseen) {
             return;
@@ -284,7 +290,7 @@ impl Relay {
                 && process.signal(Signal::STOP).is_ok()
         });
         let processes = Vec::from_iter(suspended.iter().map(|it| self.members[*it].process));
-        wait_briefly(&processes, &Process::is_stopped);
+        wait_briefly(&processes, &|it| it.is_stopped() || facts::is_traced(it));
         let until = Instant::now() + FORWARD_TIME;
         suspended.into_iter().for_each(|it| self.members[it].suspended_until = Some(until));
     }
