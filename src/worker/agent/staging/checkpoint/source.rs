@@ -24,6 +24,7 @@ use drigs_client::{
     spawn_blocking,
 };
 use drigs_core::model::Millis;
+use drigs_core::state::Conflict;
 
 /// Minimum interval between scans, as a multiple of the last one's duration.
 const SCAN_FACTOR: u32 = 4;
@@ -71,6 +72,12 @@ impl Source {
     /// Whether the cluster lacks the space or the quota for an upload.
     pub fn is_refusal(error: &blob::Error) -> bool {
         matches!(error, blob::Error::Store(it) if it.kind == ErrorKind::Conflict && !is_incomplete(it))
+            && !Source::is_overtaken(error)
+    }
+
+    /// Whether a commit has failed only because another node of the gang has committed first.
+    pub fn is_overtaken(error: &blob::Error) -> bool {
+        matches!(error, blob::Error::Store(it) if it.message.contains(&Conflict::StaleSnapshot.to_string()))
     }
 
     /// Scans the job's files. A scan after the job's end is not remembered, so that a second one decides the same. Cancel safe.

@@ -214,7 +214,10 @@ impl Node {
         if let Some(proposal) =
             may_step.then(|| self.coordinator.step(node, &members, snapshot, now())).flatten()
         {
-            let committed = self.commit(source, &proposal, true).await;
+            let committed = match self.commit(source, &proposal, true).await {
+                Err(error) if Source::is_overtaken(&error) => Ok(Outcome::Unchanged),
+                committed => committed,
+            };
             let outcome = match &committed {
                 Ok(outcome) => *outcome,
                 Err(error) if Source::is_refusal(error) => Outcome::Refused,
