@@ -3,7 +3,9 @@
 import shutil
 import signal
 import subprocess
+import tempfile
 import time
+from pathlib import Path
 
 from cluster import ClusterTest
 from drigs_testing import wait_for
@@ -109,6 +111,49 @@ class CheckpointSync(CheckpointTest):
         workers[0].start()
         wait_for("the last save", lambda: stored() == ["4", "4"])
         self.cluster.wait_for_output(job, "the job saved while its worker was not running")
+
+    def test_all_copies_of_a_gang_have_the_shards_that_its_nodes_wrote(self):
+        workers = [self.add_worker(), self.add_worker()]
+        script = "order=/var/tmp/orders/next; while :; do [ ! -e $order ] || { . $order; rm $order; }; sleep 0.1; done"
+        for it in workers:
+            it.shell("mkdir -m 777 /var/tmp/orders")
+        job = self.submit("--nodes", 2, "--checkpoint-dir", "out", "--artifacts", "out", "--", "sh", "-ec", script)
+
+        def run(command):
+            for it in workers:
+                (it.dir / "scratch/draft").write_text(command)
+                (it.dir / "scratch/draft").rename(it.dir / "scratch/orders/next")
+            wait_for(command, lambda: not any((it.dir / "scratch/orders/next").exists() for it in workers))
+
+        def files(*flags):
+            copy = Path(tempfile.mkdtemp(dir=self.cluster.cwd))
+            done = self.cluster.drigs("cp", *flags, f"{job}:", copy, check=False)
+            return {str(it.relative_to(copy)): it.read_text() for it in copy.rglob("*.bin")}, done.stderr
+
+        def shards(directory, step):
+            return {f"{directory}/{node}.bin": str(step) for node in range(2)}
+
+        def save(step, directory):
+            run(f"mkdir -p out/{directory}; printf {step} >out/{directory}/$DRIGS_NODE.bin")
+
+        save(1, "last")
+        wait_for("the first save", lambda: files("--checkpoint") == (shards("last", 1), ""))
+        self.cluster.drigs("requeue", job)
+        wait_for("the next attempt", lambda: all(any(it.data.glob(f"attempts/{job}.0.2")) for it in workers))
+        save(2, "last")
+        self.assertEqual(files(), (shards("out/last", 2), ""))
+        self.assertEqual(self.cluster.drigs("cp", f"{job}:out/last/1.bin", "-").stdout, "2")
+
+        expected = shards("out/last", 2)
+        for step in 3, 4:
+            save(step, "tmp")
+            run(f"[ $DRIGS_NODE = 1 ] || mv out/tmp out/step-{step}")
+            wait_for("the save", lambda step=step: shards(f"step-{step}", step).items() <= files("--checkpoint")[0].items())
+            expected |= shards(f"out/step-{step}", step)
+        self.assertIn("node 0 has renamed or deleted directories", files()[1])
+        run("rm $order; exit")
+        self.cluster.wait_for_state(job, "COMPLETED")
+        self.assertEqual(files(), (expected, ""))
 
     def test_the_next_machine_has_the_same_directory_at_the_same_path(self):
         worker = self.add_worker()

@@ -193,7 +193,7 @@ impl Sink for Merger<'_> {
             return Ok(());
         }
         if !self.seen.insert(self.seen.hasher().hash_one(below)) {
-            if entry.kind != Kind::Directory {
+            if entry.kind != Kind::Directory && entry.path != Path::new(super::SNAPSHOT_MANIFEST) {
                 let message = format!(
                     "several nodes of the job have a file at `{}`; copied only the first node's file. Select another node with --node",
                     entry.path.display()

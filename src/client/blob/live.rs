@@ -4,14 +4,15 @@
 //! holds the outcome as JSON, and can interrupt the archive to report an error.
 
 use std::{
+    collections::BTreeSet,
     io::{self, BufWriter, Read, Write},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use serde::{Deserialize, Serialize};
 
 use super::archive::{TarWriter, read_tar};
-use super::entry::{Limits, Sink};
+use super::entry::{Entry, Kind, Limits, Sink};
 use super::error::{Error, Result};
 use super::links::Root;
 use super::walk::{WalkOptions, Walked, walk};
@@ -21,6 +22,21 @@ const DATA: u8 = 0;
 const OUTCOME: u8 = 1;
 const DATA_FRAME_SIZE: usize = 128 << 10;
 const MAX_OUTCOME_SIZE: u64 = 4 << 20;
+
+/// The unchanged copies of other nodes' files, which a node does not send because they may be outdated.
+#[derive(Debug, Default)]
+pub struct Omissions {
+    pub files: BTreeSet<PathBuf>,
+    /// A warning for the receiver of any file.
+    pub note: Option<String>,
+}
+
+/// Passes on the directories, and the other entries that are not `omitted`.
+struct Filter<'a> {
+    omitted: &'a BTreeSet<PathBuf>,
+    sink: &'a mut dyn Sink,
+    is_empty: bool,
+}
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -42,8 +58,13 @@ struct FrameReader<'a> {
 ///
 /// # Errors
 /// Writing to the stream fails.
-pub fn serve_files(root: Root<'_>, path: &Path, out: &mut dyn Write) -> io::Result<()> {
-    let outcome = match send_archive(root, path, out) {
+pub fn serve_files(
+    root: Root<'_>,
+    path: &Path,
+    omissions: Omissions,
+    out: &mut dyn Write,
+) -> io::Result<()> {
+    let outcome = match send_archive(root, path, omissions, out) {
         Ok(Walked { refused, skipped, changed, .. }) => Outcome::Done { refused, skipped, changed },
         Err(Error::NotFound(message)) => Outcome::NotFound(message),
         Err(error) => Outcome::Failed(error.to_string()),
@@ -65,10 +86,22 @@ pub fn receive_files(input: &mut dyn Read, sink: &mut dyn Sink) -> Result<Walked
     frames.walked.ok_or_else(interrupted)
 }
 
-fn send_archive(root: Root<'_>, path: &Path, out: &mut dyn Write) -> Result<Walked> {
+fn send_archive(
+    root: Root<'_>,
+    path: &Path,
+    omissions: Omissions,
+    out: &mut dyn Write,
+) -> Result<Walked> {
     let mut frames = BufWriter::with_capacity(DATA_FRAME_SIZE, FrameWriter(out));
     let mut archive = TarWriter::new(&mut frames);
-    let walked = walk(root, &[path.to_owned()], WalkOptions::default(), &mut archive)?;
+    let mut filter = Filter { omitted: &omissions.files, sink: &mut archive, is_empty: true };
+    let mut walked = walk(root, &[path.to_owned()], WalkOptions::default(), &mut filter)?;
+    if walked.entries > 0 && filter.is_empty {
+        return Err(Error::NotFound(format!(
+            "this node's `{}` is only a restored copy of another node's file; read that node, or the checkpoint with --checkpoint",
+            path.display()
+        )));
+    }
     if walked.entries == 0 {
         walked.check()?;
         if !walked.skipped.is_empty() {
@@ -76,7 +109,18 @@ fn send_archive(root: Root<'_>, path: &Path, out: &mut dyn Write) -> Result<Walk
         }
     }
     archive.finish()?;
+    walked.skipped.extend(omissions.note);
     Ok(walked)
+}
+
+impl Sink for Filter<'_> {
+    fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> Result<()> {
+        if entry.kind != Kind::Directory && self.omitted.contains(&entry.path) {
+            return Ok(());
+        }
+        self.is_empty = false;
+        self.sink.add(entry, contents)
+    }
 }
 
 fn write_frame(out: &mut dyn Write, kind: u8, payload: &[u8]) -> io::Result<()> {

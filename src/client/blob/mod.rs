@@ -38,7 +38,7 @@ pub use self::entry::{Entry, Kind, Limits, Sink, Validator, copy_contents, relat
 pub use self::error::{Error, Result};
 pub use self::extract::Extractor;
 pub use self::links::{Root, link_target};
-pub use self::live::serve_files;
+pub use self::live::{Omissions, serve_files};
 pub use self::stat_cache::{Stamp, Stamped, StatCache};
 pub use self::stored::{Artifact, StoredFiles, StoredFilter};
 pub use self::thread::{blocking_reader, on_thread, run_with, written_stream};
@@ -47,6 +47,8 @@ pub use self::upload::{Progress, append, upload};
 pub use self::walk::{WalkOptions, Walked, Walker, open_dir, walk};
 pub use self::{chunk_ref::ChunkRef, format::Summary};
 
+/// The file in each tree of a checkpoint that describes that tree.
+pub const SNAPSHOT_MANIFEST: &str = ".drigs-checkpoint.json";
 /// The directory of a checkpoint's tree that has the job's artifacts.
 pub const SNAPSHOT_ARTIFACTS: &str = ".drigs-artifacts";
 /// The directory of a checkpoint's tree that has the job's results file, in which secrets are not masked.

@@ -33,6 +33,7 @@ class Style:
     # Otherwise only rank 0 saves.
     is_sharded: bool
     # What is renamed: "none", each "file" by its rank, or by rank 0 a "directory" for each save or one "reused directory".
+    # With "backup", rank 0 renames the last save before all write the next.
     # huggingface/transformers#28848: the temporary directories of the other nodes were left behind.
     staging: str
     # What rank 0 writes once all shards are written: "none", an "index" beside them, or the file "latest".
@@ -104,8 +105,9 @@ def generate(seed):
         if interruption.nodes != nodes:
             nodes, first_step = interruption.nodes, step + 1
     steps = step + rng.randint(1, 2)
-    # A node that reuses its temporary directory holds only its newest shard.
-    is_slow = rng.random() < 0.25 or style.staging == "reused directory" and style.layout != "one path" and style.keep != 1
+    # A node that reuses a directory which another has renamed holds only its newest shard.
+    is_reused = style.staging == "reused directory" and style.layout != "one path" and style.keep != 1
+    is_slow = rng.random() < 0.25 or is_reused or style.staging == "backup"
     stored = {it for it in range(1, steps) if is_slow or rng.random() < 0.15} | {rng.randint(1, max(1, step - 1))}
     if style.overwrites:
         # Otherwise the late rank's previous shard cannot be told from a new one.
@@ -115,7 +117,7 @@ def generate(seed):
 
 def generate_style(rng):
     layout = rng.choice(["directories", "directories", "files", "one path", "one path"])
-    renames = {"directories": ["directory", "directory", "reused directory"], "files": [], "one path": ["reused directory"]}
+    renames = {"directories": ["directory", "directory", "reused directory"], "files": [], "one path": ["reused directory", "backup"]}
     staging = rng.choice(["none", "none", "none", "file", *renames[layout]])
     marker = rng.choice(["none", "index"] + ["latest"] * (layout == "directories"))
     keep = 0 if layout == "one path" else rng.choice([0, 1, 1, 2])

@@ -43,7 +43,7 @@ class Group:
     def __init__(self):
         host, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
         if RANK == 0:
-            server = socket.create_server(("", port))
+            server = socket.create_server((host, port))
             self.links = [Link(server.accept()[0]) for _ in range(WORLD - 1)]
             return
         for _ in range(3000):
@@ -94,7 +94,7 @@ class Control:
 
 
 def directory_of(step):
-    return {"directories": f"step-{step}", "files": ".", "one path": "last"}[STYLE["layout"]]
+    return {"directories": f"step-{step}", "files": ".", "one path": "last" if step >= 0 else "previous"}[STYLE["layout"]]
 
 
 def name_of(step, name):
@@ -109,6 +109,10 @@ def saved_steps():
     return sorted({int(found[1]) for name in os.listdir() if (found := re.match(r"step-(\d+)", name))})
 
 
+def has_files(directory):
+    return os.path.isdir(directory) and bool(os.listdir(directory))
+
+
 def read(path):
     with open(path) as file:
         return json.load(file)
@@ -119,10 +123,10 @@ def load():
     if STYLE["marker"] == "latest":
         steps = [int(open("latest").read().removeprefix("step-"))] if os.path.exists("latest") else []
     else:
-        steps = [0] if STYLE["layout"] == "one path" else saved_steps()
+        steps = [it for it in (-1, 0) if has_files(directory_of(it))] if STYLE["layout"] == "one path" else saved_steps()
     if STYLE["marker"] == "index":
         steps = [it for it in steps if os.path.exists(path_of(it, "index.json"))]
-    if not steps or STYLE["layout"] == "one path" and not (os.path.isdir("last") and os.listdir("last")):
+    if not steps:
         return 0, {str(it): it for it in range(WEIGHTS)}
     first, weights = read(path_of(steps[-1], "rank-0.bin")), {}
     for rank in range(first["shards"]):
@@ -139,6 +143,13 @@ def write(path, text, is_cut_short=False):
         file.write(text.encode())
     if target != path:
         os.replace(target, path)
+
+
+def back_up():
+    if RANK == 0 and has_files("last"):
+        shutil.rmtree("previous", ignore_errors=True)
+        os.rename("last", "previous")
+    group.barrier()
 
 
 def save(step, weights, is_cut_short):
@@ -194,6 +205,8 @@ def train():
         step, total = step + 1, sum(weights.values())
         weights = group.gather({k: zlib.crc32(f"{step} {v} {total}".encode()) for k, v in weights.items() if int(k) % WORLD == RANK})
         print(f"step {step}", file=log)
+        if STYLE["staging"] == "backup":
+            back_up()
         save(step, weights, is_cut_short=control.pause("computed", **idle) == "begin to write")
     control.pause("at", step, weights, **idle)
 

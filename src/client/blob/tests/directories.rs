@@ -182,7 +182,7 @@ fn a_live_copy_is_complete_or_fails() {
     let send = |path: &str| {
         let mut bytes: Vec<u8> = Vec::new();
         let dir = open_dir(root.path()).unwrap();
-        serve_files(Root::from(&dir), Path::new(path), &mut bytes).unwrap();
+        serve_files(Root::from(&dir), Path::new(path), Default::default(), &mut bytes).unwrap();
         bytes
     };
     let receive = |mut bytes: &[u8]| {

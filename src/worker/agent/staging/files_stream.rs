@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use tokio_util::io::SyncIoBridge;
 
 use super::{
+    checkpoint::LiveCopy,
     plan::Plan,
     user::{self, WorkingDir, io_error},
 };
@@ -20,6 +21,8 @@ const FRAME_BYTES: usize = 256 << 10;
 pub struct Location {
     account: Option<Account>,
     place: Place,
+    /// Set for a node of a gang that stores results.
+    gang: Option<LiveCopy>,
 }
 
 enum Place {
@@ -39,10 +42,17 @@ impl Location {
     }
 
     /// Writes `path`, which is relative to the working directory, to `stream`.
-    pub async fn serve(self, path: String, stream: Duplex) -> Result<(), ApiError> {
+    pub async fn serve(mut self, path: String, stream: Duplex) -> Result<(), ApiError> {
         let mut writer = std::io::BufWriter::with_capacity(FRAME_BYTES, SyncIoBridge::new(stream));
         let send = move || {
-            let sent = blob::serve_files(self.enter()?.root(), Path::new(&path), &mut writer);
+            let (gang, top) = (self.gang.take(), self.enter()?);
+            let omissions = gang.map(|it| it.omissions(&top, Path::new(&path))).transpose()?;
+            let sent = blob::serve_files(
+                top.root(),
+                Path::new(&path),
+                omissions.unwrap_or_default(),
+                &mut writer,
+            );
             sent.and_then(|()| std::io::Write::flush(&mut writer)).map_err(io_error("send", &path))
         };
         Ok(blob::on_thread(send).await?)
@@ -58,6 +68,9 @@ impl Location {
         if owner.is_some() && owner != launch.env.get(JOB_USER).map(String::as_str) {
             return Err(gone());
         }
+        let gang = plan.clone().filter(|it| it.is_coordinated && it.has_results());
+        let gang = gang.map(|it| LiveCopy::read(&dir, it)).transpose();
+        let gang = gang.map_err(io_error("read", dir.path()))?;
         let (account, preferred, path, alias) = match plan {
             Some(Plan { account, working_dir: Some(path), alias, .. }) => {
                 (account, None, path, alias)
@@ -73,11 +86,11 @@ impl Location {
             }
         };
         if path != data_dir.attempt(id).files() {
-            return Ok(Location { account, place: Place::Chosen { preferred, path, alias } });
+            return Ok(Location { account, gang, place: Place::Chosen { preferred, path, alias } });
         }
         let names = alias.into_iter().chain([path]).collect();
         let files = WorkingDir { dir: user::open_dir(&dir.files())?, names };
-        Ok(Location { account, place: Place::Private(files) })
+        Ok(Location { account, gang, place: Place::Private(files) })
     }
 
     /// Switches the calling thread to the job's user, and opens the working directory.

@@ -74,6 +74,13 @@ impl Changes {
     }
 }
 
+impl Move {
+    /// Whether it makes way for a save, as `mv last previous` does, instead of completing one.
+    pub fn precedes_save(&self) -> bool {
+        self.until < self.at
+    }
+}
+
 impl Moves {
     /// Collects the moves of `others`, without those that the node has also made itself.
     pub fn new<'a>(own: &Changes, others: impl Iterator<Item = &'a Changes>) -> Moves {
@@ -118,7 +125,8 @@ impl Moves {
 ///
 /// A program can rename a directory a millisecond after all nodes have written into it, or let them write a millisecond after it has
 /// recreated one. Clocks cannot tell these apart. But the nodes write at about the same time, so within [`CLOCK_SLACK`] another node's
-/// file goes with the mover's nearest own write.
+/// file goes with the mover's nearest own write. If the same renaming follows and has replaced those writes, the program is taken to
+/// repeat itself.
 pub fn set_boundaries(
     moves: &mut [Move],
     files: &BTreeMap<PathBuf, Micros>,
@@ -128,17 +136,28 @@ pub fn set_boundaries(
         let dir = PathBuf::from(dir);
         files.range(dir.clone()..).take_while(move |it| it.0.starts_with(&dir)).map(|it| *it.1)
     };
-    let mut later = BTreeMap::new();
+    let mut later = BTreeMap::<OsString, Move>::new();
     for it in moves.iter_mut().rev() {
         let (at, earliest) = (it.at, it.at.saturating_sub(CLOCK_SLACK));
-        let next_use = later.insert(it.from.clone(), at).or_else(|| times_below(&it.from).min());
+        let following = later.get(&it.from);
+        let repetition = following.filter(|next| next.to.is_some() && next.to == it.to);
+        let in_target = || it.to.iter().flat_map(times_below).filter(|it| *it != KEPT);
+        let next_use = match following {
+            Some(next) if repetition.is_some() => in_target().chain([next.at]).min(),
+            Some(next) => Some(next.at),
+            None => times_below(&it.from).min(),
+        };
         let next = match &it.to {
             Some(_) => next_use,
             None => (next_use.is_some() || directories.contains(Path::new(&it.from))).then_some(at),
         };
-        let before = it.to.iter().flat_map(times_below).filter(|it| (1..=at).contains(it)).max();
-        let middle = next.map_or(Micros::MAX, |next| next.midpoint(before.unwrap_or(earliest)));
+        let before = in_target().filter(|it| *it <= at && repetition.is_none()).max();
+        let mut middle = next.map_or(Micros::MAX, |next| next.midpoint(before.unwrap_or(earliest)));
+        if let Some(next) = repetition.filter(|it| it.precedes_save()) {
+            middle = middle.min(at.saturating_sub(next.at - next.until));
+        }
         it.until = middle.clamp(earliest, at + CLOCK_SLACK);
+        later.insert(it.from.clone(), it.clone());
     }
 }
 
@@ -206,6 +225,13 @@ mod tests {
 
             let back_up = [(9000, "c", "old"), (9010, "old", "")];
             assert_eq!(follow(&back_up, &[("c/a", 9005)], ("c/b", at)), "c/b");
+
+            let keep = [(3000, "c", "old"), (8999, "old", ""), (9000, "c", "old")];
+            let keep = [&keep[..], &[(14_999, "old", ""), (15_000, "c", "old")]].concat();
+            for own in [&[("old/a", 9001), ("c/a", 15_001)][..], &[("old/a", 8998)]] {
+                assert_eq!(follow(&keep, own, ("c/b", at)), "old/b");
+                assert_eq!(follow(&keep, own, ("c/b", at - 6000)), "deleted");
+            }
         }
     }
 

@@ -13,7 +13,7 @@ use crate::data::checkpoint_dir::names::step;
 use drigs_client::blob::{self, Entry, Kind, Sink, Tree};
 use drigs_core::model::is_default;
 
-pub const FILE: &str = ".drigs-checkpoint.json";
+pub const FILE: &str = blob::SNAPSHOT_MANIFEST;
 const MAX_BYTES: u64 = 32 << 20;
 
 /// This is a stored format: fields may be added but never changed. Workers that know only the first four fields restore only what

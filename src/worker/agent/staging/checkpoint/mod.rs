@@ -18,7 +18,7 @@ mod upload;
 mod verdict;
 
 pub use self::{
-    gang::{Observer, Ownership, store_artifacts as store_gang_artifacts},
+    gang::{LiveCopy, Observer, Ownership, store_artifacts as store_gang_artifacts},
     location::{Setup, TaskDir, sweep},
     outputs::{Output, restore as restore_outputs},
     restore::{Enter, restore},

@@ -13,11 +13,11 @@ use super::super::{
     manifest::{Gang, Manifest},
     outputs::Output,
 };
-use super::{combine, contents::Contents, link::View, observer::Observer};
+use super::{combine, contents::Contents, link::View, observer::Observer, snapshot::Trees};
 use crate::agent::staging::{client::Client, plan::Plan, user};
 use drigs_client::api::blob::NodeRoot;
 use drigs_client::blob::{self, Entry, Progress, Sink, Walked};
-use drigs_core::model::{BlobHash, BlobKind};
+use drigs_core::model::{BlobHash, BlobKind, Collect as _};
 
 /// Passes on all entries but the `foreign` ones.
 struct Filter<'a> {
@@ -37,7 +37,7 @@ pub async fn store(
     let (observer, own) = (observer.clone(), plan.clone());
     let looked = user::run(plan.account.as_ref(), move || observer.look_at_artifacts(&own)).await;
     let problem = looked.as_ref().map_or_else(|it| Some(it.to_string()), |it| it.0.problem.clone());
-    let (mut look, foreign) = looked.unwrap_or_default();
+    let (mut look, foreign, inner) = looked.unwrap_or_default();
     look.changes.offset = view.offset();
     let gang = Some(Box::new(Gang { changes: look.changes, ..Gang::default() }));
     let fill = move |sink: &mut dyn Sink| {
@@ -59,28 +59,52 @@ pub async fn store(
             (view.board.peers.iter().map(|it| it.artifacts_part), view.board.artifacts_sequence);
         let parts = Vec::from_iter((0..).zip(parts).filter_map(|(node, it)| Some((node, it?))));
         // A former leader does not have the part, and refuses the commit.
-        let result = commit(client, &parts, sequence + 1).await;
+        let snapshot = (&*view.board.snapshot, plan.nodes as usize, inner.as_deref());
+        let result = commit(client, &parts, snapshot, sequence + 1).await;
         if result.is_err() {
             view.update(client, Bytes::new()).await?;
         }
         let is_current = parts.contains(&(plan.node, summary.root));
         if is_current && (result.is_ok() || view.board.artifacts_sequence == sequence) {
-            return result.map(|()| walked);
+            walked.skipped.extend(result?);
+            return Ok(walked);
         }
     }
 }
 
-async fn commit(client: &Client, parts: &[(u32, BlobHash)], sequence: u64) -> blob::Result<()> {
+/// The `snapshot` supplies the files that a node has overwritten after another renamed their directory. `inner` is the path of its
+/// checkpoint directory among the artifacts. Returns notes about the files that it lacks too.
+async fn commit(
+    client: &Client,
+    parts: &[(u32, BlobHash)],
+    (snapshot, nodes, inner): (&[NodeRoot], usize, Option<&Path>),
+    sequence: u64,
+) -> blob::Result<Vec<String>> {
     let (store, kind, prefix) = (client.store(), BlobKind::Artifacts, Output::Artifacts.prefix());
     let mut all = try_join_all(parts.iter().map(|it| Contents::read(&store, it.1, kind))).await?;
     // Changes name the artifacts as a snapshot does.
     rename_all(&mut all, &|it| prefix.join(it));
-    combine::apply_moves(&mut all, &mut []);
+    let mut earlier = Vec::new();
+    if all.iter_mut().any(|it| it.changes().moves.iter().any(|it| it.to.is_some())) {
+        let trees = Trees::read(&store, snapshot).await?;
+        let paths = all.iter().flat_map(|it| &it.items).map(|it| it.path()).into_set();
+        let tops = paths.iter().filter(|it| it.parent().is_none_or(|it| !paths.contains(it)));
+        let tops = tops.copied().into_set();
+        let is_named = |path: &Path| path.ancestors().any(|it| tops.contains(it));
+        earlier.extend(parts.iter().map(|(node, _)| {
+            let mut files = trees.files_of(*node as usize, nodes, client.attempt);
+            files.keep_as_artifacts(inner, &is_named);
+            files
+        }));
+    }
+    combine::apply_moves(&mut all, &mut earlier);
+    let notes = all.iter().flat_map(|it| it.manifest.omissions.clone()).collect();
     combine::remove_outdated(&mut all);
     rename_all(&mut all, &|it| it.strip_prefix(prefix).unwrap_or(it).to_owned());
     let roots = try_join_all(all.into_iter().map(|it| it.write(&store, kind))).await?;
     let roots = parts.iter().zip(roots).map(|((node, _), root)| NodeRoot { node: *node, root });
-    Ok(client.commit_gang(kind, roots.collect(), sequence).await?)
+    client.commit_gang(kind, roots.collect(), sequence).await?;
+    Ok(notes)
 }
 
 fn rename_all(parts: &mut [Contents], rename: &dyn Fn(&Path) -> PathBuf) {

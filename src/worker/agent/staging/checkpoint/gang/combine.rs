@@ -30,7 +30,8 @@ struct Timed {
 /// Applies each node's renamings and deletions of directories to the files of the others. `earlier` has each node's tree in the last
 /// snapshot. A moved file is taken from there if the node has reused its path since.
 ///
-/// Returns the nodes whose files of the last renamed directory are lost, because they have begun to write the next save over them.
+/// Returns the nodes whose files of the last completed save are lost, because they have begun to write the next over them. Any directory
+/// that lacks such files is among the part's omissions.
 pub fn apply_moves(parts: &mut [Contents], earlier: &mut [Contents]) -> BTreeSet<usize> {
     let mut overwritten = BTreeSet::new();
     let all = Vec::from_iter(parts.iter_mut().map(|it| it.changes().clone()));
@@ -49,9 +50,11 @@ pub fn apply_moves(parts: &mut [Contents], earlier: &mut [Contents]) -> BTreeSet
         }
         if let Some(earlier) = earlier.get_mut(node) {
             let changes = earlier.changes().clone();
-            let written = earlier.items.iter().filter(|it| changes.time(it.path()) != KEPT);
+            let remaining = earlier.items.iter().filter(|it| {
+                changes.time(it.path()) != KEPT || !own.deleted.contains(&path_id(it.path()))
+            });
             items.extend(
-                written
+                remaining
                     .filter_map(|it| follow(it.clone(), &changes, &moves))
                     .filter(|it| it.is_moved),
             );
@@ -62,15 +65,14 @@ pub fn apply_moves(parts: &mut [Contents], earlier: &mut [Contents]) -> BTreeSet
         let renamed =
             Vec::from_iter(renamed.filter_map(|it| Some((it, Path::new(it.to.as_ref()?)))));
         let is_lost = |to: &Path| existing.contains(to) && !has_below(&paths, to);
-        if renamed
-            .last()
-            .is_some_and(|(it, to)| is_lost(to) && has_below(&paths, Path::new(&it.from)))
-        {
+        if renamed.last().is_some_and(|(it, to)| {
+            is_lost(to) && !it.precedes_save() && has_below(&paths, Path::new(&it.from))
+        }) {
             overwritten.insert(node);
         }
         if let Some((_, dir)) = renamed.iter().rfind(|it| is_lost(it.1)) {
             part.manifest.omissions.push(format!(
-                "`{}` lacks the files of node {node}, which wrote the next save over them before they were stored; give each save's temporary directory its own name",
+                "`{}` lacks the files of node {node}, which wrote the next save over them before they were stored; give each save its own directory",
                 dir.strip_prefix(Output::Artifacts.prefix()).unwrap_or(dir).display()
             ));
         }

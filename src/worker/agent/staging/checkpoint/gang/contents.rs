@@ -10,7 +10,7 @@ use std::{
 use futures::TryStreamExt as _;
 
 use super::super::{
-    changes::Changes,
+    changes::{Changes, path_id},
     manifest::{self, Manifest},
     outputs::Output,
 };
@@ -97,6 +97,27 @@ impl Contents {
 
     pub fn changes(&mut self) -> &mut Changes {
         &mut self.manifest.gang.get_or_insert_default().changes
+    }
+
+    /// Keeps only the items of a snapshot's tree that are artifacts, and moves those of the checkpoint directory to its path `inner`
+    /// among them. `is_named` gets the new paths.
+    pub fn keep_as_artifacts(&mut self, inner: Option<&Path>, is_named: &dyn Fn(&Path) -> bool) {
+        let old = std::mem::take(self.changes());
+        let mut changes = Changes { offset: old.offset, ..Changes::default() };
+        self.items.retain_mut(|item| {
+            let id = path_id(item.path());
+            match (item.section(), inner) {
+                (Section::Artifacts, _) => {}
+                (Section::Checkpoints, Some(inner)) => {
+                    item.entry.path = Output::Artifacts.prefix().join(inner).join(item.path());
+                }
+                (Section::Checkpoints | Section::Results | Section::Other, _) => return false,
+            }
+            changes.times.extend(old.times.get(&id).map(|at| (path_id(item.path()), *at)));
+            changes.moved.extend(old.moved.contains(&id).then(|| path_id(item.path())));
+            is_named(item.path())
+        });
+        *self.changes() = changes;
     }
 
     /// Stores a tree of this `kind`. Only a snapshot has a manifest.

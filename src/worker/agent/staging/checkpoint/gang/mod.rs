@@ -5,6 +5,7 @@ mod combine;
 mod contents;
 mod journal;
 mod link;
+mod live_copy;
 mod node;
 mod observer;
 mod rounds;
@@ -13,6 +14,7 @@ mod tally;
 
 pub use self::{
     artifacts::store as store_artifacts,
+    live_copy::LiveCopy,
     node::Node,
     observer::{Observer, Ownership},
 };

@@ -28,6 +28,9 @@ use drigs_client::api::blob::ChunkStore;
 use drigs_client::blob;
 use drigs_core::model::{BlobKind, Collect as _, TreeRef};
 
+/// The logs of the [`Observer::journals`], in the attempt's directory.
+pub const JOURNALS: [&str; 2] = ["checkpoint-moves.jsonl", "artifact-moves.jsonl"];
+
 #[derive(Clone)]
 pub struct Observer {
     pub given: Arc<Given>,
@@ -116,8 +119,8 @@ impl Observer {
         };
         let working_dir = plan.working_dir.as_ref().filter(|_| !plan.artifacts.is_empty());
         let journals = [
-            plan.checkpoint_dir.as_ref().map(|it| start(it, &[], "checkpoint-moves.jsonl")),
-            working_dir.map(|it| start(it, &plan.artifacts, "artifact-moves.jsonl")),
+            plan.checkpoint_dir.as_ref().map(|it| start(it, &[], JOURNALS[0])),
+            working_dir.map(|it| start(it, &plan.artifacts, JOURNALS[1])),
         ];
         let given = Given::read(dir).inspect_err(|error| {
             let _ = dir.append_notice(&format!(
@@ -185,8 +188,12 @@ impl Observer {
         Look { status, changes, problem: recorded.into_iter().find_map(|it| it.problem) }
     }
 
-    /// Returns the changes to the artifacts of a job that has exited, and the foreign paths among them. Call it as the job's user.
-    pub fn look_at_artifacts(&self, plan: &Plan) -> blob::Result<(Look, BTreeSet<PathBuf>)> {
+    /// Returns the changes to the artifacts of a job that has exited, the foreign paths among them, and the path of the checkpoint
+    /// directory in the working directory. Call it as the job's user.
+    pub fn look_at_artifacts(
+        &self,
+        plan: &Plan,
+    ) -> blob::Result<(Look, BTreeSet<PathBuf>, Option<PathBuf>)> {
         let top =
             WorkingDir::open(&plan.working_dir.clone().unwrap_or_default(), plan.alias.clone())?;
         let (mut listing, prefix) = (outputs::list_named(plan, &top)?, Output::Artifacts.prefix());
@@ -194,7 +201,8 @@ impl Observer {
         let recorded = self.journals[1].as_ref().map(Journal::read).unwrap_or_default();
         let mut changes = Changes::default();
         add_changes(&mut changes, prefix, (&listing, &origins), &origins, &recorded);
-        Ok((Look { changes, problem: recorded.problem, ..Look::default() }, origins.removed))
+        let look = Look { changes, problem: recorded.problem, ..Look::default() };
+        Ok((look, origins.removed, outputs::inner_checkpoint_dir(plan, &top)))
     }
 }
 

@@ -69,8 +69,13 @@ impl Trees {
         let copy = format!("`drigs cp --checkpoint {}:{SNAPSHOT_OTHER} DIR` copies", attempt.task);
         let (others, doubt) = match verdict {
             Verdict::Partial { nodes, .. } => {
+                let mut stored = self.0.values().flat_map(|it| &it.items);
+                let instead = match stored.any(|it| it.section() != Section::Other) {
+                    true => "an earlier one is",
+                    false => "no earlier one is stored",
+                };
                 let doubt = format!(
-                    "the job's newest save is not restored, because {} had not finished it; {copy} what there is of it",
+                    "the job's newest save is not restored ({instead}), because {} had not finished it; {copy} what there is of it",
                     describe(nodes)
                 );
                 let trees = self.beside(parts, roots.iter().map(Option::is_some), doubt);
@@ -138,7 +143,7 @@ impl Trees {
     }
 
     /// Returns the restorable files of one of `count` nodes. The first node takes over those of any further nodes.
-    fn files_of(&self, node: usize, count: usize, attempt: AttemptId) -> Contents {
+    pub fn files_of(&self, node: usize, count: usize, attempt: AttemptId) -> Contents {
         let mut own = self.0.get(&(node as u32)).cloned().unwrap_or_default();
         let further = self.0.range(count as u32..).filter(|_| node == 0).flat_map(|it| &it.1.items);
         let mut paths = BTreeSet::new();

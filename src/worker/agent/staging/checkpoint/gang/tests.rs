@@ -145,6 +145,27 @@ async fn one_nodes_renaming_and_deleting_applies_to_the_files_of_both() {
 }
 
 #[tokio::test]
+async fn a_save_that_one_node_renames_before_the_next_stays_whole_also_after_a_restart() {
+    let mut task = Task::new().await;
+    for step in 1..=6 {
+        let (last, old) = (task.dir(0).join("last"), task.dir(0).join("old"));
+        let _ = fs::remove_dir_all(&old);
+        let _ = fs::rename(last, old);
+        (0..2).for_each(|node| task.write(node, ["last/a", "last/b"][node], &step.to_string()));
+        task.store(Verdict::Whole).await;
+        if step >= 4 {
+            assert_eq!(task.restart(2).await, [""; 0]);
+            let before = step - 1;
+            assert_eq!(
+                task.files(0),
+                format!("last/a:{step} last/b:{step} old/a:{before} old/b:{before}")
+            );
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+    }
+}
+
+#[tokio::test]
 async fn an_unfinished_save_is_kept_but_not_restored() {
     let mut task = Task::new().await;
     (0..2).for_each(|node| task.write(node, ["s-1/a", "s-1/b"][node], "1"));
