@@ -132,6 +132,8 @@ class Run(contextlib.ExitStack):
         assert ranks.step >= self.stored, f"the job went back to step {ranks.step} from step {self.stored}"
         assert all(it == self.by_hand.weights[ranks.step] for it in ranks.weights), f"the weights are not those of step {ranks.step}"
         self.stored = ranks.step
+        # A worker needs a moment to watch the directory that the program has just created.
+        time.sleep(1)
         return ranks
 
     def check_job_goes_on(self):

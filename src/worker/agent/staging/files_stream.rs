@@ -22,7 +22,7 @@ pub struct Location {
     account: Option<Account>,
     place: Place,
     /// Set for a node of a gang that stores results.
-    gang: Option<LiveCopy>,
+    gang: Option<Box<LiveCopy>>,
 }
 
 enum Place {
@@ -69,7 +69,7 @@ impl Location {
             return Err(gone());
         }
         let gang = plan.clone().filter(|it| it.is_coordinated && it.has_results());
-        let gang = gang.map(|it| LiveCopy::read(&dir, it)).transpose();
+        let gang = gang.map(|it| LiveCopy::read(&dir, it).map(Box::new)).transpose();
         let gang = gang.map_err(io_error("read", dir.path()))?;
         let (account, preferred, path, alias) = match plan {
             Some(Plan { account, working_dir: Some(path), alias, .. }) => {

@@ -61,6 +61,9 @@ pub struct Setup {
     /// The host path of `$DRIGS_RESULTS_FILE`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub results_file: Option<PathBuf>,
+    /// Whether the restored checkpoints have the files of several nodes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_merged: bool,
     /// Whether the attempt's nodes are coordinated. Only the restore needs it.
     #[serde(skip)]
     pub is_gang: bool,

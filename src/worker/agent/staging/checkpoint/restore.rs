@@ -71,6 +71,7 @@ pub async fn restore(
     let names = manifests.iter().take(1).flat_map(|it| &it.entries).map(|(name, _)| name);
     let is_checkpoint =
         |it: &&String| step(it).is_some() || checkpoint_dir::names::is_weights(Path::new(it));
+    setup.is_merged = stored.len() > 1;
     setup.restored = names.filter(is_checkpoint).cloned().collect();
 
     for (tree, manifest) in trees.into_iter().zip(manifests).rev() {

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::agent::staging::plan::Plan;
 use crate::agent::staging::user::{self, io_error};
-use crate::data::checkpoint_dir::{Entry, Listing};
+use crate::data::checkpoint_dir::{Entry, Listing, names::step};
 use crate::system::process::{self, Process};
 use drigs_client::blob::{self, Dir, StatCache};
 use drigs_core::model::{Bytes, Collect as _};
@@ -139,6 +139,17 @@ impl Scanner {
                 if output == Output::Results { Writer::Stopped } else { writer },
                 last_save,
             );
+            // Without other saves, the artifacts may be the job's checkpoints. The rest of one could replace the last whole one.
+            let is_cut_save = |path: &&PathBuf| {
+                !activity.has(path, |it| it.is_open)
+                    && path.iter().any(|it| step(&it.to_string_lossy()).is_some())
+            };
+            if matches!(writer, Writer::Killed(_))
+                && last_save.is_none()
+                && let Some(path) = choice.held.iter().find(is_cut_save)
+            {
+                return Err(blob::Error::Changed(path.display().to_string()));
+            }
             choice.has_changed = choice.listing != *stored
                 && choice.listing.files().any(|(_, it)| Some(it.changed) >= self.watch.started);
             chosen.note_held(&choice, activity, writer);

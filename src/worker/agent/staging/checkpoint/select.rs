@@ -21,6 +21,8 @@ pub struct Watch {
     pub started: Option<SystemTime>,
     pub node: u32,
     pub is_gang: bool,
+    /// See [`Setup::is_merged`](super::Setup::is_merged).
+    pub is_merged: bool,
     /// The names of the checkpoints in the cluster's last snapshot, oldest first.
     pub stored: Vec<String>,
     /// The last snapshot that this attempt took.
@@ -294,8 +296,9 @@ impl Scan<'_> {
                 Writer::Killed(at) => is_older(at),
             };
 
-        // A restored entry of a gang has the files of all nodes.
-        let previous = previous.filter(|it| !watch.is_gang || watch.is_written_by_job(it));
+        // An entry that a gang has saved is restored with the files of all its nodes.
+        let previous = previous
+            .filter(|it| !(watch.is_gang || watch.is_merged) || watch.is_written_by_job(it));
         let latest = listing.pointers.get(LATEST);
         let lacks_files = !is_verified
             && latest != Some(&entry.name)

@@ -61,7 +61,14 @@ impl Uploader {
         };
         let (setup, task_dir) = spawn_blocking(read).await.unwrap_or_default();
         let (node, is_gang, stored) = (plan.node, plan.nodes > 1, setup.restored.clone());
-        let watch = Watch { started, node, is_gang, stored, ..Watch::default() };
+        let watch = Watch {
+            started,
+            node,
+            is_gang,
+            is_merged: setup.is_merged,
+            stored,
+            ..Watch::default()
+        };
         let given = observer.as_ref().map(|it| it.given.clone());
         let source =
             Source::new(client, data, Scanner { plan, setup, watch, given, ..Scanner::default() });

@@ -15,7 +15,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use cap_std::fs::MetadataExt as _;
+use cap_std::fs::{Metadata, MetadataExt as _};
 use parking_lot::Mutex;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::io::Errno;
@@ -31,6 +31,11 @@ use drigs_client::blob::Dir;
 const MAX_ENTRIES: usize = 100_000;
 /// How often the thread looks whether the directory has appeared, or the journal was dropped.
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The [problem](Recorded::problem) that no limit of inotify has caused.
+pub const MISSED_RENAMING: &str = "it renamed a directory within a moment of creating the parent";
+/// The thread must watch a new directory before the job uses it.
+const NICE: i32 = -10;
 
 /// Follows one directory on a thread, until it is dropped.
 #[derive(Clone)]
@@ -80,8 +85,10 @@ struct Recorder {
 enum Delay {
     /// The attempt is starting, so its files were given to it.
     Start,
-    /// The directory has just appeared, so its files are new.
-    Appeared,
+    /// The directory has just been created, so its files are new.
+    Created,
+    /// Likewise, but it was moved here.
+    Moved,
     /// The worker has restarted, and had counted the writes until this time.
     Restart(Micros),
 }
@@ -128,6 +135,8 @@ impl Journal {
         let journal = Journal(Arc::new(Mutex::new(recorder)));
         let (weak, (started, wait)) = (Arc::downgrade(&journal.0), std::sync::mpsc::channel());
         let follow = move || -> Option<()> {
+            // Only root may do this. On Linux, it affects only this thread.
+            let _ = rustix::process::setpriority_process(None, NICE);
             let opened =
                 user::switch_thread(account.as_ref()).map_err(io::Error::other).and_then(|()| {
                     Ok(Arc::new(inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?))
@@ -223,7 +232,7 @@ impl Recorder {
         }
         // The job may create its directory, or delete it and create it again.
         if !self.directories.values().any(|it| it.as_os_str().is_empty()) {
-            self.watch(PathBuf::new(), Delay::Appeared);
+            self.watch(PathBuf::new(), Delay::Created);
         }
     }
 
@@ -281,7 +290,10 @@ impl Recorder {
             let new = last
                 .filter(|_| is_renamed)
                 .map(|it| Move { to: Some(path.clone().into()), ..it.clone() });
-            self.watch(path, Delay::Appeared);
+            self.watch(
+                path,
+                if event.contains(ReadFlags::CREATE) { Delay::Created } else { Delay::Moved },
+            );
             new
         };
         let Some(new) = new else { return };
@@ -310,13 +322,20 @@ impl Recorder {
                 let is_new = match delay {
                     _ if !self.is_followed(&path) => continue,
                     Delay::Start => false,
-                    Delay::Appeared => true,
+                    Delay::Created | Delay::Moved => true,
                     Delay::Restart(at) => entry.metadata().is_ok_and(|it| {
                         it.ctime() * SECOND.cast_signed() + it.ctime_nsec() / 1000
                             > at.cast_signed()
                     }),
                 };
                 if entry.file_type().is_ok_and(|it| it.is_dir()) {
+                    // A renaming changes only the first of these times.
+                    let is_renamed = |it: Metadata| {
+                        (it.ctime(), it.ctime_nsec()) > (it.mtime(), it.mtime_nsec())
+                    };
+                    if matches!(delay, Delay::Created) && entry.metadata().is_ok_and(is_renamed) {
+                        self.recorded.problem.get_or_insert_with(|| MISSED_RENAMING.into());
+                    }
                     pending.push((path, has_changed || is_new));
                     continue;
                 }
@@ -405,6 +424,22 @@ mod tests {
             [("out/tmp".into(), Some("out/step-1".into())), ("out/step-1".into(), None)]
         );
         assert_eq!(start().read().moves, recorded.moves);
+    }
+
+    #[test]
+    fn a_renaming_in_a_directory_that_is_not_watched_yet_is_reported() {
+        for is_renamed in [false, true] {
+            let (top, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+            let journal = Journal::start(top.path().into(), &[], &data.path().join("log"), None);
+            let (delayed_thread, dir) = (journal.0.lock(), top.path().join("out/tmp"));
+            fs::create_dir_all(&dir).and_then(|()| fs::write(dir.join("a"), "x")).unwrap();
+            if is_renamed {
+                std::thread::sleep(crate::system::clock::CLOCK_TICK * 2);
+                fs::rename(&dir, dir.with_file_name("step-1")).unwrap();
+            }
+            drop(delayed_thread);
+            assert_eq!(journal.read().problem.as_deref(), is_renamed.then_some(MISSED_RENAMING));
+        }
     }
 
     #[test]

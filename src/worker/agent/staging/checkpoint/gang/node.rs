@@ -17,6 +17,7 @@ use super::super::{
     verdict::{History, Status, Verdict},
 };
 use super::{
+    journal::MISSED_RENAMING,
     link::{Link, View},
     observer::{Look, Observer},
     rounds::{self, Answer, Coordinator, Member, Note, Outcome, Proposal},
@@ -181,6 +182,9 @@ impl Node {
         let (look, tally) = user::run(source.scanner.plan.account.as_ref(), look).await?;
         self.tally = tally;
         let problem = match &look.problem {
+            Some(it) if it == MISSED_RENAMING => {
+                Some((MISSED_RENAMING, "create the parent when the program starts"))
+            }
             Some(it) => Some((
                 it.as_str(),
                 "free inotify instances and watches on this machine, or raise their limits",
