@@ -105,7 +105,7 @@ impl Moves {
         at: Micros,
         is_moved: bool,
     ) -> Option<(PathBuf, Option<Micros>)> {
-        let (mut path, mut moved_at) = (path.to_owned(), is_moved.then_some(at));
+        let (mut path, mut moved_at) = (path.to_owned(), is_moved.then(|| self.arrival(path, at)));
         loop {
             let applies = |it: &&Move| moved_at.map_or(at < it.until, |since| since < it.at);
             let first = path.ancestors().filter_map(|it| self.0.get(it)?.iter().find(applies));
@@ -118,6 +118,17 @@ impl Moves {
 
     pub fn iter(&self) -> impl Iterator<Item = &Move> {
         self.0.values().flatten()
+    }
+
+    /// Returns the time of the move that brought a file to `path` at about the time `at`. The mover's offset changes a little between
+    /// two uploads, which must not put its earlier moves after that one.
+    fn arrival(&self, path: &Path, at: Micros) -> Micros {
+        let leads_there = |it: &&Move| it.to.as_ref().is_some_and(|to| path.starts_with(to));
+        let times = self.iter().filter(leads_there).map(|it| it.at);
+        times
+            .filter(|it| it.abs_diff(at) < CLOCK_SLACK)
+            .min_by_key(|it| it.abs_diff(at))
+            .unwrap_or(at)
     }
 }
 
@@ -232,6 +243,28 @@ mod tests {
                 assert_eq!(follow(&keep, own, ("c/b", at)), "old/b");
                 assert_eq!(follow(&keep, own, ("c/b", at - 6000)), "deleted");
             }
+        }
+    }
+
+    #[test]
+    fn a_moved_file_stays_when_the_offset_of_the_mover_changes() {
+        let step = |at, from: &str, to: Option<&str>| Move {
+            at,
+            from: from.into(),
+            to: to.map(Into::into),
+            until: at,
+        };
+        let (first, second) = (10 * SECOND, 20 * SECOND);
+        let back_up = |at| [step(at - 100, "old", None), step(at, "c", Some("old"))];
+        for offset in [-5000, 0, 5000] {
+            let mover = Changes {
+                moves: [first, second].map(back_up).concat(),
+                offset,
+                ..Changes::default()
+            };
+            let moves = Moves::new(&Changes::default(), [&mover].into_iter());
+            let stays = |at| moves.follow(Path::new("old/b"), at, true).is_some();
+            assert_eq!([first, second].map(stays), [false, true], "offset {offset}");
         }
     }
 
