@@ -149,7 +149,7 @@ class WithoutTracing(StopTest):
         program = """import signal, sys, time
 signal.signal(signal.SIGTERM, lambda *_: (time.sleep(1), print("saving"), sys.exit("saved 1")))
 print("ready"); time.sleep(600)"""
-        self.check([f"python3 -c '{program}' | /var/tmp/cat"])
+        self.check([f"python3 -c '{program}' 2>&1 | /var/tmp/cat"])
 
     def test_torchrun_is_told_a_longer_grace_period(self):
         """https://github.com/pytorch/pytorch/pull/172596."""
