@@ -21,6 +21,7 @@ mod links;
 mod live;
 pub mod log;
 mod pack;
+mod snapshot;
 mod stat_cache;
 mod stored;
 mod thread;
@@ -39,6 +40,7 @@ pub use self::error::{Error, Result};
 pub use self::extract::Extractor;
 pub use self::links::{Root, link_target};
 pub use self::live::{Omissions, serve_files};
+pub use self::snapshot::{SNAPSHOT_ARTIFACTS, SNAPSHOT_MANIFEST, SNAPSHOT_OTHER, SNAPSHOT_RESULTS};
 pub use self::stat_cache::{Stamp, Stamped, StatCache};
 pub use self::stored::{Artifact, StoredFiles, StoredFilter};
 pub use self::thread::{blocking_reader, on_thread, run_with, written_stream};
@@ -46,15 +48,6 @@ pub use self::tree::{StoredFile, Subset, Tree};
 pub use self::upload::{Progress, append, upload};
 pub use self::walk::{WalkOptions, Walked, Walker, open_dir, walk};
 pub use self::{chunk_ref::ChunkRef, format::Summary};
-
-/// The file in each tree of a checkpoint that describes that tree.
-pub const SNAPSHOT_MANIFEST: &str = ".drigs-checkpoint.json";
-/// The directory of a checkpoint's tree that has the job's artifacts.
-pub const SNAPSHOT_ARTIFACTS: &str = ".drigs-artifacts";
-/// The directory of a checkpoint's tree that has the job's results file, in which secrets are not masked.
-pub const SNAPSHOT_RESULTS: &str = ".drigs-results";
-/// The directory of a gang's snapshot that has the files which are not restored, because it is uncertain whether they are a whole save.
-pub const SNAPSHOT_OTHER: &str = ".drigs-other";
 
 #[cfg(test)]
 mod tests;
