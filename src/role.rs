@@ -151,7 +151,7 @@ impl ServerArgs {
             user_cache_size: String::from("50G"),
             dataset_cache_size: String::from("500G"),
             image_cache_size: String::from("100G"),
-            keep_output: String::from("7d"),
+            keep_output: String::from("auto"),
             keep_output_size: String::from("10G"),
             cache_size: String::from("10G"),
             checkpoint_budget: String::from("50G"),

@@ -317,6 +317,7 @@ impl Worker {
             progress: Vec::new(),
             deleted: Vec::new(),
             expired: Vec::new(),
+            full_for: Vec::new(),
             outside_memory: Default::default(),
             excess_memory: Vec::new(),
             results: Vec::new(),

@@ -44,7 +44,9 @@
 /// - 25: a job can resume from another job's checkpoints, its artifacts can be optional, and its owner can let other users read it.
 /// - 26: deleting a job's data also deletes its last lines of output. Only people's requests count against a confirmed rebuild.
 /// - 27: the nodes of an attempt start together and share one snapshot. A job can ask for a launcher's variables.
-pub const FEATURE_LEVEL: u32 = 27;
+/// - 28: a job that causes a shortage runs again once, with more room. An attempt that finds no room ends with the reason of that
+///   shortage. A job can give up its output files.
+pub const FEATURE_LEVEL: u32 = 28;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
 /// applies each entry under the same rules.
@@ -168,3 +170,5 @@ pub const PRIVATE_SCRIPTS: u32 = 26;
 pub const REQUESTS_LEVEL: u32 = 26;
 /// First feature level at which an attempt can be [coordinated](crate::model::Attempt::is_coordinated).
 pub const COORDINATED_GANGS: u32 = 27;
+/// First feature level with the rules for shortages and output files that [`FEATURE_LEVEL`] lists.
+pub const OUTPUT_FILES_LEVEL: u32 = 28;

@@ -29,14 +29,9 @@ class Disks(MachinesTest):
         steady = ann.submit("--", "sh", "-c", script)
         ann.wait_for_output(steady, "started")
         self.stopped(careless.fill_unnamed("/tmp"))
-        filler = self.stopped(careless.JOBS["preallocate"] + "; sleep 600")
         self.stopped(f"{careless.TMP}{careless.FILES}; sleep 600")
         self.stopped("mkdir out; " + careless.JOBS["fill-artifacts"].replace("60", "600"))
         self.stopped("mkdir -p ~/.cache/huggingface; " + careless.keep_filling("~/.cache/huggingface/model", 600))
-
-        self.assertEqual(bob.drigs("events", "--job", filler).stdout.count("FILES_DELETED"), 1)
-        self.assertNotIn("files remain", " ".join(bob.drigs("explain", filler).stdout.split()))
-        self.assertIn("its files were deleted early", bob.drigs("inspect", filler).stdout)
 
         a.wait_for_status(r"drigs-bob has \d+M in /var/lib/drigs-users/drigs-bob/.cache/huggingface")
         waiting = ann.submit("--", "true")
@@ -48,6 +43,38 @@ class Disks(MachinesTest):
         ann.wait_for_state(waiting, "COMPLETED")
         self.assertEqual(a.log.read_text().count("controller started"), 1)
 
+    def test_a_job_that_fills_the_disk_loses_its_newest_files_and_holds_back_only_its_user(self):
+        ann, bob = self.ann, self.bob
+        careful = ann.submit("--files", "code", "--", "sh", "-c", "head -c 5M /dev/zero >model")
+        ann.wait_for_state(careful, "COMPLETED")
+        filler = self.stopped("echo best >best; while fallocate -l 10M $((n += 1)); do :; done; sleep 600")
+        ann.wait_for_state(ann.submit("--", "true"), "COMPLETED")
+        wait_for("the event", lambda: "FILES_DELETED" in bob.drigs("events", "--job", filler).stdout)
+        self.assertIn("its newest output files were deleted", bob.drigs("inspect", filler).stdout)
+        self.assertEqual(bob.drigs("cp", f"{filler}:best", "-").stdout, "best\n")
+        self.assertEqual(len(ann.drigs("cp", f"{careful}:model", "-").stdout), 5 << 20)
+
+        waiting = bob.submit("--", "true")
+        wait_for("the advice", lambda: f"(job {filler} has" in " ".join(bob.drigs("explain", waiting).stdout.split()))
+        self.assertEqual(bob.state(waiting), "QUEUED")
+        bob.drigs("storage", "delete", filler)
+        bob.wait_for_state(waiting, "COMPLETED")
+
+    def test_a_writer_on_a_nearly_full_disk_runs_again_only_with_more_room_and_only_once(self):
+        a, ann, bob = self.a, self.ann, self.bob
+        a.shell("cd /var/lib; fallocate -l 28M spare; fallocate -l $(($(df -m --output=avail . | tail -1) - 62))M videos")
+        a.wait_for_status(r"has only \d+M free")
+        script = "echo $DRIGS_ATTEMPT >number; while :; do fallocate -l 2M $((n += 1)); sleep 0.05; done"
+        job = bob.submit("--files", "code", "--", "sh", "-ec", script)
+        wait_for("the job to wait", lambda: "once more without a retry" in bob.drigs("events", "--job", job).stdout)
+        ann.wait_for_state(ann.submit("--", "true"), "COMPLETED")
+        wait_for("a refusal", lambda: "needs a worker with" in bob.drigs("events", "--job", job).stdout, interval=1)
+        self.assertNotIn("NODE_LOST", bob.drigs("events", "--job", job).stdout)
+        self.assertEqual(bob.drigs("cp", f"{job}:number", "-").stdout, "1\n")
+        a.shell("rm /var/lib/spare")
+        bob.wait_for_state(job, "FAILED")
+        self.assertEqual(bob.drigs("events", "--job", job).stdout.count("STARTED"), 2)
+
     def test_a_stopped_job_keeps_its_files_if_others_fill_the_disk(self):
         script = "mkdir out; echo best >out/best; echo saved; until [ -e /tmp/go ]; do sleep 0.2; done"
         script += "; fallocate -l 76M next || :; sleep 600"
@@ -55,14 +82,15 @@ class Disks(MachinesTest):
         self.ann.wait_for_output(job, "saved")
         self.a.shell("fallocate -l $(($(df -m --output=avail /var/lib | tail -1) - 75))M /var/lib/videos; sleep 1; touch /tmp/go")
         self.ann.wait_for_state(job, "RECOVERING")
-        self.assertRegex(self.ann.drigs("logs", job).stdout, r"M is in other directories; this uses no retry")
+        self.assertRegex(self.ann.drigs("logs", job).stdout, r"M is in other directories")
         # An eviction that began after the job was archived has ended once it has deleted this.
         chunk = "/var/lib/drigs/worker/cache/owner/chunk"
         for _ in range(2):
             self.a.shell(f"mkdir -p $(dirname {chunk}); echo x >{chunk}; while [ -e {chunk} ]; do sleep 0.2; done")
-        self.assertEqual(self.a.shell(f"cat /var/lib/drigs/worker/finished/{job}.0.1/files/out/best"), "best\n")
+        self.assertEqual(self.ann.drigs("cp", "--from", "worker", f"{job}:out/best", "-").stdout, "best\n")
+        self.assertNotIn("FILES_DELETED", self.ann.drigs("events", "--job", job).stdout)
         self.a.shell("rm /var/lib/videos")
-        wait_for("the next attempt", lambda: self.ann.drigs("cp", f"{job}:out/best", "-", check=False).stdout == "best\n")
+        self.ann.wait_for_state(job, "RUNNING")
 
     def test_a_rotating_checkpoint_outlives_a_job_that_fills_another_directory(self):
         self.a.shell("mkdir -m 1777 /var/lib/scratch")

@@ -50,7 +50,8 @@ class NewOptions(unittest.TestCase):
                 self.assertEqual(done.returncode == 0, level >= needed, done)
                 self.assertIn(*((expected, done.stdout) if level >= needed else ("upgrade", done.stderr)))
 
-        for flags, needed in ("--port 80", 9), ("--sweep a=1,2", 10), ("--setup true", 15), ("--launcher command", 27):
+        options = {"--port 80": 9, "--sweep a=1,2": 10, "--setup true": 15, "--launcher command": 27, "--discard-output": 28}
+        for flags, needed in options.items():
             check(f"submit --hold {flags} -- true", needed, "submitted job")
         if level >= 15:
             self.check_experiments(cluster, level, check)

@@ -49,6 +49,13 @@ class Resume(ProjectTest):
         self.assertEqual(self.got(again.stdout.strip()), ["5, 5, 1"])
         self.assertEqual(self.got(self.http_submit({}, f"/v1/jobs/{longer}/rerun?resume=true")), ["12, 1 2 7 12, 4"])
 
+    def test_a_snapshot_of_the_whole_directory_does_not_bring_back_old_code(self):
+        self.write({"train.sh": TRAIN})
+        crashed = self.cluster.submit("--checkpoint-sync", "--files", ".", "--artifacts", ".", "-e", "CODE=7", "--", "sh", "train.sh")
+        self.finish(crashed, "FAILED")
+        self.write({"train.sh": TRAIN.replace("exit", "#")})
+        self.assertEqual(self.got(self.resume(crashed, "--files", ".")), ["2, 1 2, 2"])
+
     def test_a_sweep_continues_task_by_task(self):
         sweep = self.train("--sweep", "by=1,10,100", "-a", "0-1")
         more = self.cluster.drigs("rerun", sweep, "--resume", "--parsable", "-a", "0-2", "--sweep", "epochs=2")

@@ -59,6 +59,42 @@ class Artifacts(StagingTest):
             self.assertNotIn("remain on worker", text)
         self.assertIn("remain on worker", self.explain(jobs[1]))
 
+    def test_output_files_outlast_the_size_limit_however_the_job_ends(self):
+        cluster, worker = self.cluster, self.cluster.workers[0]
+        (cluster.cwd / "code").write_bytes(os.urandom(2 << 20))
+
+        def run(state, end, *flags):
+            job = self.finish(state, f"head -c 2M /dev/zero >model; echo $DRIGS_ATTEMPT >out; {end}", "--files", "code", *flags)
+            return job, worker.data / f"finished/{job}.0.1/files"
+
+        kept = [run("COMPLETED", "true"), run("FAILED", "false", "--artifacts", "out"), run("FAILED", "false", "--retry", 1)]
+        gone = [run("COMPLETED", "true", "--artifacts", "out"), run("FAILED", "false", "--discard-output")]
+        gone.append(run("FAILED", "rm model out; false"))
+        wait_for("the attempts to be archived", lambda: not any((worker.data / "attempts").iterdir()))
+        worker.kill()
+        worker.start()
+        wait_for("the size limit", lambda: not any((files / "code").exists() for _, files in kept + gone))
+        wait_for("the other directories to go", lambda: not any(files.exists() for _, files in gone))
+        cluster.wait_for_worker(worker)
+        for job, _ in kept:
+            self.assertEqual(len(self.read(job, "model", "worker")), 2 << 20)
+        retried = kept[2][0]
+        self.assertEqual([cluster.drigs("cp", "--attempt", it, f"{retried}:out", "-").stdout for it in (1, 2)], ["1\n", "2\n"])
+        cluster.drigs("storage", "delete", retried)
+        self.assertIn("was deleted", cluster.drigs("cp", "--attempt", 1, f"{retried}:out", "-", check=False).stderr)
+
+    def test_a_task_that_waits_again_is_copied_from_its_last_run(self):
+        cluster = self.cluster
+        job = self.submit("echo saved | tee out; sleep 600", "--artifacts", "other")
+        cluster.wait_for_output(job, "saved")
+        cluster.drigs("hold", job)
+        cluster.drigs("requeue", job)
+        cluster.wait_for_state(job, "PENDING")
+        copied = cluster.drigs("cp", f"{job}:out", "-")
+        self.assertEqual((copied.stdout, "so attempt 1 is read" in copied.stderr), ("saved\n", True))
+        cluster.drigs("cancel", job)
+        self.assertEqual(self.read(job, "out", "worker"), "saved\n")
+
     def test_a_full_store_fails_only_a_job_with_artifacts(self):
         token = self.cluster.token("ann")
         self.cluster.drigs("storage", "settings", "--user", "ann", "--quota", "1M")

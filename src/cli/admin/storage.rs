@@ -193,7 +193,7 @@ async fn confirm_retention(retention: Millis, session: &mut Session<'_>) -> Resu
         Err(error) => return Err(error.into()),
     };
     session.screen.note(format!(
-        "The stored files, artifacts, checkpoints and logs of finished jobs will be kept for {retention} instead of {current}. {amount}"
+        "The stored files, artifacts, checkpoints and logs of finished jobs will be kept for {retention} instead of {current}. {amount} Workers will also delete the output files of older jobs, which are stored nowhere else."
     ));
     match session.screen.confirm("Continue?") {
         true => Ok(()),

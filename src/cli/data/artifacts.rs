@@ -31,7 +31,7 @@ pub struct StoredArgs {
     /// Read the synced checkpoint instead of the artifacts
     #[arg(long)]
     pub checkpoint: bool,
-    /// Read what this attempt stored [default: the latest]
+    /// Read the files of this attempt [default: the latest]
     #[arg(long, value_name = "N")]
     pub attempt: Option<u32>,
     /// Read only this node of a multi-node job, counted from 0 [default: all]

@@ -54,7 +54,7 @@ pub struct CpArgs {
     #[arg(value_name = "DEST")]
     destination: PathBuf,
     /// Read only one place [default: a running job's worker; a finished job's artifacts if they have PATH, otherwise its worker]
-    #[arg(long, value_name = "PLACE", conflicts_with_all = ["checkpoint", "attempt"])]
+    #[arg(long, value_name = "PLACE", conflicts_with = "checkpoint")]
     from: Option<Place>,
     #[command(flatten)]
     stored: StoredArgs,
@@ -76,9 +76,7 @@ enum Place {
 
 impl CpArgs {
     fn may_read_workers(&self) -> bool {
-        matches!(self.from, None | Some(Place::Worker))
-            && !self.stored.checkpoint
-            && self.stored.attempt.is_none()
+        matches!(self.from, None | Some(Place::Worker)) && !self.stored.checkpoint
     }
 }
 
@@ -87,6 +85,7 @@ Examples:
   drigs cp 12:out/model.pt .
   drigs cp 12: results                 all artifacts
   drigs cp --from worker 12: all       the whole directory, while the worker keeps it
+  drigs cp --attempt 1 12:out first    from an attempt that was retried
   drigs cp --from code 12: old         the code that was submitted
   drigs cp 12:metrics.json - | jq .loss
   drigs cp 13:out sweep                an array: sweep/0/out, sweep/1/out, …
@@ -104,6 +103,9 @@ pub async fn run(args: CpArgs, session: &mut Session<'_>) -> Result<(), Failure>
 }
 
 async fn copy_path(args: &CpArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    if args.from == Some(Place::Code) && args.stored.attempt.is_some() {
+        return Err(Failure::usage("all attempts get the same code; leave out --attempt"));
+    }
     let path = blob::relative_path(Path::new(&args.source.1))?;
     let target = args.source.0.resolve(session).await?;
     let report = match copy_running(target, args, &path, session).await? {
@@ -147,9 +149,14 @@ async fn copy_finished(
         session.screen.note(format!("drigs: {note}"));
     }
     let attempts = match args.may_read_workers() {
-        true => Attempts::find(target, session).await?,
+        true => Attempts::find(target, args.stored.attempt, session).await?,
         false => Attempts::default(),
     };
+    if attempts.may_lack_nodes && args.stored.node.is_none() {
+        session.screen.note(
+            "drigs: warning: only the worker of node 0 is read; if the attempt had more nodes, copy each with --node N",
+        );
+    }
     let reads_store = args.from != Some(Place::Worker);
     if attempts.is_empty() {
         if !reads_store {
@@ -237,7 +244,7 @@ async fn running_attempt(
     args: &CpArgs,
     session: &mut Session<'_>,
 ) -> Result<Option<(AttemptId, u32)>, Failure> {
-    if !args.may_read_workers() {
+    if !args.may_read_workers() || args.stored.attempt.is_some() {
         return Ok(None);
     }
     let (job, index) = (target.job(), target.index());
@@ -266,6 +273,13 @@ async fn running_attempt(
         return Ok(Some((attempt, task.worker_names.len() as u32)));
     }
     if task.status.is_final() {
+        return Ok(None);
+    }
+    if let Some(number) = task.earlier_run {
+        let status = task.status;
+        session
+            .screen
+            .note(format!("drigs: job {target} is {status}, so attempt {number} is read"));
         return Ok(None);
     }
     Err(Failure::failed(format!(

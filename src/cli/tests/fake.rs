@@ -220,6 +220,7 @@ pub fn task(index: u32, status: TaskState) -> TaskView {
     TaskView {
         stage: None,
         latest_end: None,
+        earlier_run: None,
         parameters: Default::default(),
         results: None,
         task_id: format!("14.{index}"),

@@ -27,8 +27,8 @@ pub enum StreamTarget {
     /// A new process in the job. Its command is sent over the opened stream, so that retrying the request to open the stream cannot
     /// run the command twice.
     Exec,
-    /// A file or directory in the attempt's working directory. A task's latest attempt can also be read after it has ended, for as
-    /// long as its worker keeps it.
+    /// A file or directory in the attempt's working directory. An attempt can also be read after it has ended, for as long as its
+    /// worker keeps it.
     Files(String),
 }
 

@@ -157,6 +157,10 @@ pub struct TaskView {
     /// When the command of a running task with a time limit has ended at the latest, including its grace period.
     #[serde(default, skip_serializing_if = "is_default")]
     pub latest_end: Option<Timestamp>,
+    /// The number of the last attempt that ran, if the task has waited for another since and that one has not started.
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub earlier_run: Option<u32>,
 }
 
 impl TaskView {

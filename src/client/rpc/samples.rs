@@ -226,6 +226,7 @@ pub fn task() -> TaskView {
     TaskView {
         stage: None,
         latest_end: None,
+        earlier_run: None,
         task_id: "12.3".into(),
         index: 3,
         status: TaskState::Recovering,
@@ -630,6 +631,7 @@ pub fn order(index: u32, spec: Arc<JobSpec>) -> Assignment {
         nodes: 3,
         is_coordinated: false,
         common: None,
+        needed_room: None,
         world_size: 6,
         begun: false,
         master: Some(Master { address: "10.0.0.1".into(), port: 20_001 }),

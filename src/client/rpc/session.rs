@@ -114,7 +114,8 @@ pub struct Report {
     /// The running attempts that are still in their setup.
     #[doc(hidden)]
     pub in_setup: Vec<AttemptId>,
-    /// The finished attempts whose only copy of their files the worker has recently deleted. Each is listed in many reports.
+    /// The finished attempts that had filled the disk, and whose newest output files the worker has recently deleted. Each is listed
+    /// in many reports.
     #[doc(hidden)]
     pub deleted: Vec<AttemptId>,
     /// Like `deleted`, for files that have reached the age limit.
@@ -132,6 +133,9 @@ pub struct Report {
     /// The running coordinated attempts whose setup has ended.
     #[doc(hidden)]
     pub progress: Vec<(AttemptId, drigs_core::model::Progress)>,
+    /// This worker's part of [`View::full_for`](drigs_core::scheduler::View::full_for).
+    #[doc(hidden)]
+    pub full_for: Vec<(UserName, String)>,
 }
 
 /// A message from a controller to a worker.
@@ -178,4 +182,8 @@ pub struct Welcome {
     /// See [`Gpu::MAINTENANCE`].
     #[serde(default)]
     pub maintenance: bool,
+    /// See [`Settings::retention`](drigs_core::model::Settings::retention). Older controllers do not send it.
+    #[serde(default)]
+    #[doc(hidden)]
+    pub retention: Option<Millis>,
 }

@@ -380,6 +380,11 @@ job_fields! {
             .node_key("optional_artifacts", Kind::Bool, Node::boolean)
             .write_some(|spec| spec.remote().optional_artifacts.then_some(json!(true)))
             .apply(|spec, is_optional| spec.remote.iter_mut().for_each(|it| it.optional_artifacts = is_optional));
+        /// Let the worker delete the files that the job writes in its working directory soon after its end, instead of keeping them.
+        discard_output: Option<bool> => flag(DATA, "--discard-output", value::switch)
+            .node_key("discard_output", Kind::Bool, Node::boolean)
+            .write_some(|spec| spec.remote().discard_output.then_some(json!(true)))
+            .apply(set_discard_output);
         /// Wait for a job and download its artifacts, by default into inputs/JOB (repeatable).
         inputs: Vec<Input> => repeated_flag(DATA, "--input JOB[:PATH][=DIR]", remote::input)
             .list_key("inputs", Kind::TextList, remote::input)
@@ -548,6 +553,12 @@ fn read_sweep(draft: &mut Draft, node: &Node) -> Result<(), InputError> {
         draft.sweep.insert(name.clone(), values.texts()?);
     }
     Ok(())
+}
+
+fn set_discard_output(spec: &mut JobSpec, enabled: bool) {
+    if enabled {
+        spec.remote_mut().discard_output = true;
+    }
 }
 
 fn set_checkpoint_sync(spec: &mut JobSpec, enabled: bool) {

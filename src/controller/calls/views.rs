@@ -36,6 +36,7 @@ pub fn scheduler_view(state: &State, term: Option<&Term>, now: Timestamp) -> Vie
             lease: Millis(0),
             unwell: BTreeMap::new(),
             low_disk: BTreeMap::new(),
+            full_for: BTreeMap::new(),
             vram: Arc::default(),
             memory: Arc::default(),
             foreign_programs: BTreeMap::new(),
@@ -169,7 +170,9 @@ pub fn correct_file_advice(state: &State, job: JobId, text: &mut String) {
     let warning = state.jobs.get(&job).and_then(|it| it.warning.as_deref());
     // The advice has the path of the attempt's directory, which is named by its id.
     let was_evicted = text[start..end].split('/').filter_map(|it| it.parse().ok()).any(|attempt| {
-        state.workers.values().any(|it| warning == Some(&Job::deletion_notice(attempt, &it.name)))
+        // From `OUTPUT_FILES_LEVEL` on, the older files remain.
+        let notice = |name| Job::deletion_notice(attempt, name, drigs_core::level::STAGES_LEVEL);
+        state.workers.values().any(|it| warning == Some(&notice(&it.name)))
     });
     if was_evicted || u32::try_from(job.0).is_ok_and(|it| state.counters.deleted_jobs.contains(it))
     {
@@ -224,6 +227,9 @@ pub fn task(state: &State, id: TaskId, task: &Task) -> TaskView {
         parameters: Default::default(),
         results: attempt.filter(|_| last.is_some()).and_then(Attempt::results).cloned(),
         stage: task.attempt().and_then(Attempt::stage).map(|it| it.to_string()),
+        earlier_run: Some(task.last_run()).filter(|run| {
+            *run > 0 && attempt.is_none_or(|it| it.started_at.is_none() && it.number > *run)
+        }),
         latest_end: match deadline() {
             Some(Deadline::At(at)) => Some(at),
             Some(Deadline::In(_) | Deadline::Unknown) | None => None,
@@ -250,6 +256,7 @@ pub fn waiting_task(id: TaskId, status: TaskState) -> TaskView {
         results: None,
         stage: None,
         latest_end: None,
+        earlier_run: None,
     }
 }
 

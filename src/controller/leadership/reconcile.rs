@@ -100,6 +100,7 @@ pub fn view(state: &State, leases: &Leases, now: Timestamp) -> View {
         in_touch: state.workers.keys().copied().filter(in_touch).into_set(),
         unwell: leases.readings.unhealthy().clone(),
         low_disk: leases.readings.low_disk().map(|(id, cause)| (id, cause.clone())).into_map(),
+        full_for: leases.readings.full_for.clone(),
         leading_since: leases.leading_since(),
         lease: leases.lease().length,
         vram: leases.readings.vram().clone(),
@@ -390,6 +391,7 @@ fn order(
         read_ahead: Vec::new(),
         is_coordinated: attempt.is_coordinated,
         common: attempt.common_progress(now),
+        needed_room: state.tasks.get(&attempt_id.task)?.needed_room.clone(),
         node_list: match job.spec.batch().steps.is_some()
             || (2..=MAX_CHECKED_NODES).contains(&attempt.parts.len())
         {

@@ -138,6 +138,7 @@ impl Term {
             leases.readings.record_memory(worker, memory);
             leases.readings.record_health(worker, report.unwell.clone());
             leases.readings.record_problems(worker, &report.problems);
+            leases.readings.record_full_for(worker, &report.full_for);
             leases.readings.record_gpus(worker, &report.usage, report.gpu_trouble.as_ref());
             leases.readings.record_isolation(worker, report.confinement.as_ref());
             leases.failover.record_report(worker, report.renewal.clone());

@@ -1,4 +1,4 @@
-//! Turns the deletions of only copies that a worker repeats in its reports into one event each.
+//! Turns the deletions of output files that a worker repeats in its reports into one event each.
 
 use crate::raft::Raft;
 use drigs_client::rpc::session::Report;
@@ -27,10 +27,12 @@ pub fn commands(
             true => Command::RecordExpiry { attempt, worker },
             false => Command::RecordDeletion { attempt, worker },
         };
-        let notice = if is_expiry { Job::expiry_notice } else { Job::deletion_notice };
         let text = raft.read(|state| {
             let name = &state.workers.get(&worker)?.name;
-            let text = notice(attempt, name);
+            let text = match is_expiry {
+                true => Job::expiry_notice(attempt, name),
+                false => Job::deletion_notice(attempt, name, state.counters.feature_level),
+            };
             // Unlike the recent events, the job's warning survives a restart.
             let warning = state.jobs.get(&attempt.task.job).and_then(|it| it.warning.as_deref());
             (state.counters.feature_level >= command.level() && warning != Some(&text))

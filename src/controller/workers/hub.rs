@@ -305,6 +305,7 @@ impl Sessions {
             protection,
             gpus,
             maintenance: self.raft.read(|state| state.is_in_maintenance(worker)),
+            retention: Some(self.raft.read(|state| state.settings().retention)),
             removed_users: self.raft.read(|state| state.counters.removed_users.clone()),
         })
     }
@@ -607,15 +608,16 @@ impl Session {
     }
 
     async fn send_settings(&mut self) -> bool {
-        let Welcome { worker, protection, maintenance, removed_users, gpus, .. } =
+        let Welcome { worker, protection, maintenance, removed_users, gpus, retention, .. } =
             &mut self.welcome;
         let has_changed = self.hub.raft.read(|state| {
             let (settings, removed) = (state.settings(), &state.counters.removed_users);
-            let flags = (settings.protection, state.is_in_maintenance(*worker));
+            let flags =
+                (settings.protection, state.is_in_maintenance(*worker), Some(settings.retention));
             let has_changed = (flags, removed, &settings.gpus)
-                != ((*protection, *maintenance), removed_users, gpus);
+                != ((*protection, *maintenance, *retention), removed_users, gpus);
             if has_changed {
-                (*protection, *maintenance) = flags;
+                (*protection, *maintenance, *retention) = flags;
                 (*removed_users, *gpus) = (removed.clone(), settings.gpus.clone());
             }
             has_changed

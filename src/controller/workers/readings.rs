@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use drigs_core::model::{
-    Bytes, ForeignProgram, GpuUsage, GpuUuid, Isolation, Problem, ProblemKind, WorkerId,
+    Bytes, ForeignProgram, GpuUsage, GpuUuid, Isolation, Problem, ProblemKind, UserName, WorkerId,
 };
 use drigs_core::scheduler::{MeasuredMemory, MeasuredVram};
 
@@ -22,6 +22,8 @@ pub struct Readings {
     /// rescheduling.
     vram: Arc<BTreeMap<GpuUuid, MeasuredVram>>,
     pub(crate) memory: Arc<BTreeMap<WorkerId, MeasuredMemory>>,
+    /// See [`View::full_for`](drigs_core::scheduler::View::full_for).
+    pub(crate) full_for: BTreeMap<UserName, BTreeMap<WorkerId, String>>,
 }
 
 /// VRAM measurements are rounded down to a multiple of this many bytes, so that small changes do not trigger rescheduling.
@@ -54,6 +56,16 @@ impl Readings {
     /// Returns [`View::low_disk`](drigs_core::scheduler::View::low_disk).
     pub(crate) fn low_disk(&self) -> impl Iterator<Item = (WorkerId, &String)> {
         self.problems().filter(|(_, it)| it.is(ProblemKind::Disk)).map(|(id, it)| (id, &it.cause))
+    }
+
+    pub(crate) fn record_full_for(&mut self, worker: WorkerId, users: &[(UserName, String)]) {
+        self.full_for.retain(|_, workers| {
+            workers.remove(&worker);
+            !workers.is_empty()
+        });
+        for (user, reason) in users {
+            self.full_for.entry(user.clone()).or_default().insert(worker, reason.clone());
+        }
     }
 
     pub(crate) fn record_memory(&mut self, worker: WorkerId, measured: MeasuredMemory) {

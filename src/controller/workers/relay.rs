@@ -59,6 +59,12 @@ enum Origin<'a> {
     Peer,
 }
 
+/// Where the requested node of an attempt is.
+enum Workers {
+    One(Uuid),
+    AnyOf(Vec<Uuid>),
+}
+
 /// Time allowed for a worker to connect back to this controller after it is asked to open a stream.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval at which the relay checks that the attempt behind an open stream is still running.
@@ -98,11 +104,30 @@ impl Relay {
         request: &StreamRequest,
         origin: Origin<'_>,
     ) -> Result<Duplex, ApiError> {
-        let client = match origin {
-            Origin::Client(client) => Some(client),
-            Origin::Gateway | Origin::Peer => None,
+        let (workers, owner) = match self.authorize(request, origin.client()).await? {
+            (Workers::One(worker), owner) => {
+                return self.establish_with(worker, owner, request, origin).await;
+            }
+            (Workers::AnyOf(workers), owner) => (workers, owner),
         };
-        let (worker, owner) = self.authorize(request, client).await?;
+        for worker in workers {
+            match self.establish_with(worker, owner.clone(), request, origin).await {
+                Err(error)
+                    if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Unavailable) => {}
+                result => return result,
+            }
+        }
+        Err(directories::nowhere(request.attempt))
+    }
+
+    async fn establish_with(
+        &self,
+        worker: Uuid,
+        owner: Option<String>,
+        request: &StreamRequest,
+        origin: Origin<'_>,
+    ) -> Result<Duplex, ApiError> {
+        let client = origin.client();
         let permit =
             self.limits.acquire(client.and_then(Principal::user), worker, &request.target)?;
         let mut principals = Vec::from_iter(client.cloned());
@@ -130,7 +155,7 @@ impl Relay {
         &self,
         StreamRequest { attempt: id, node, target }: &StreamRequest,
         client: Option<&Principal>,
-    ) -> Result<(Uuid, Option<String>), ApiError> {
+    ) -> Result<(Workers, Option<String>), ApiError> {
         client.map(Principal::check).transpose()?;
         // A job can always reach its own nodes, so that its steps keep working when its owner's tokens expire.
         let client = client.filter(|client| !client.is_attempt(*id));
@@ -147,16 +172,21 @@ impl Relay {
         if let StreamTarget::Files(_) = target {
             let (owner, attempt) = directories::find(&self.raft, *id).await?;
             check_owner(&owner)?;
+            let Some(attempt) = attempt else {
+                let workers = self.raft.read(|state| directories::candidates(state, *id))?;
+                return Ok((Workers::AnyOf(workers), Some(owner.to_string())));
+            };
             let part =
                 attempt.parts.get(*node as usize).ok_or_else(|| no_node(attempt.parts.len()))?;
             let worker = self.raft.read(|state| directories::worker(state, *id, &attempt, part))?;
-            return Ok((worker, (part.status != PartStatus::Assigned).then(|| owner.to_string())));
+            let owner = (part.status != PartStatus::Assigned).then(|| owner.to_string());
+            return Ok((Workers::One(worker), owner));
         }
         let attempt = attempts::find(&self.raft, *id).await?;
         check_owner(&attempt.owner)?;
         let worker =
             attempt.workers.get(*node as usize).ok_or_else(|| no_node(attempt.workers.len()))?;
-        Ok((worker.ok_or_else(|| attempts::ended(*id))?, None))
+        Ok((Workers::One(worker.ok_or_else(|| attempts::ended(*id))?), None))
     }
 
     /// Opens the stream through another controller. Returns `None` if none of them can reach the worker.
@@ -171,6 +201,15 @@ impl Relay {
                 Ok(None)
             }
             result => result.map(Some),
+        }
+    }
+}
+
+impl<'a> Origin<'a> {
+    fn client(self) -> Option<&'a Principal> {
+        match self {
+            Origin::Client(client) => Some(client),
+            Origin::Gateway | Origin::Peer => None,
         }
     }
 }

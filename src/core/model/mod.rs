@@ -35,6 +35,7 @@ pub use self::attempts::progress::{Barrier, CommonProgress, Progress};
 pub use self::attempts::quick_failures::QuickFailures;
 pub use self::attempts::refusal::{Findings, Refusals};
 pub use self::attempts::results::Results;
+pub use self::attempts::room::Room;
 pub use self::attempts::stage::{AttemptStage, Deadline};
 pub use self::attempts::state_set::StateSet;
 pub use self::attempts::streaks::Streaks;

@@ -34,7 +34,7 @@ const LACKS_DATA: &str = "not known to have the job's datasets";
 /// Returns the requirements of a submitted job, including the workers that it avoids.
 pub(super) fn job_class(state: &State, id: JobId, job: &Job, now: Timestamp) -> JobClass {
     let (avoided, gpus) = restrictions(state, id, job, now);
-    JobClass { avoided, gpus, ..JobClass::new(state, &job.spec) }
+    JobClass { avoided, gpus, user: Some(job.user.clone()), ..JobClass::new(state, &job.spec) }
 }
 
 /// Returns the workers and GPUs that a job does not use.

@@ -8,7 +8,7 @@ use std::{
 
 use crate::model::{
     Backend, Bytes, Capabilities, CudaVersion, Gpu, JobSpec, Layout, NodeRequirements, Request,
-    Worker, WorkerId, WorkerName, is_default,
+    UserName, Worker, WorkerId, WorkerName, is_default,
 };
 use crate::{
     level::COORDINATED_GANGS,
@@ -50,6 +50,8 @@ pub(super) struct JobClass {
     pub requirements: NodeRequirements,
     pub min_cuda: Option<CudaVersion>,
     pub borrowing: Borrowing,
+    /// The job's owner. A cached class has one only if some worker is [full for](super::View::full_for) that user.
+    pub user: Option<UserName>,
 }
 
 /// The resources that a job needs on one worker: at least those of a [`Request`], and possibly all that the worker has.
@@ -131,6 +133,7 @@ impl JobClass {
             gpus: GpuFilter::default(),
             min_cuda: spec.required_cuda(),
             borrowing: Borrowing::new(spec),
+            user: None,
         }
     }
 

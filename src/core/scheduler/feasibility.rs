@@ -66,7 +66,7 @@ impl<'a> Destinations<'a> {
             let (class, window) =
                 (job_class(state, id, job, view.now), TimeWindow { state, job, now: view.now });
             let host = |id: &WorkerId| {
-                let has_room = !view.low_disk.contains_key(id);
+                let has_room = view.lack_of_disk(*id, Some(&job.user)).is_none();
                 let worker =
                     state.workers.get(id).filter(|it| has_room && view.accepts_tasks(*id, it))?;
                 let gpus =

@@ -55,7 +55,7 @@ pub(super) struct Node {
     /// Whether the worker accepts new tasks.
     pub schedulable: bool,
     /// Whether the worker is in [`View::low_disk`].
-    pub only_cleanup: bool,
+    only_cleanup: bool,
     /// Incremented whenever the worker's free capacity or configuration changes.
     pub version: u32,
     /// The worker's current allocations, loaded on first use.
@@ -87,6 +87,11 @@ pub(super) struct Cursor(usize);
 impl Fleet {
     pub fn node(&self, slot: Slot) -> &Node {
         &self.nodes[slot]
+    }
+
+    /// Returns the view of the last refresh.
+    pub fn view(&self) -> &View {
+        &self.last_view
     }
 
     pub fn capacity(&self, slot: Slot) -> &Capacity {
@@ -159,7 +164,7 @@ impl Fleet {
         let last = &self.last_view;
         let same_workers = last.in_touch == view.in_touch
             && last.unwell == view.unwell
-            && last.low_disk == view.low_disk
+            && (&last.low_disk, &last.full_for) == (&view.low_disk, &view.full_for)
             && last.memory == view.memory;
         if same_workers && Arc::ptr_eq(&last.vram, &view.vram) {
             return;

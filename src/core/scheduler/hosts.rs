@@ -8,8 +8,9 @@ use std::{
 };
 
 use crate::{
-    model::{GpuSet, Job, JobId, Layout, Timestamp},
+    model::{GpuSet, Job, JobId, Layout},
     scheduler::{
+        View,
         avoidance::restrictions,
         capacity::{Capacity, eligible_gpus},
         class::{ClassId, JobClass},
@@ -49,16 +50,18 @@ pub(super) struct Hosts {
 
 impl ClassCache {
     /// Returns the id of the job's class, which all jobs with identical requirements share. Adds the class if it is new.
-    pub fn intern(&mut self, state: &State, id: JobId, job: &Job, now: Timestamp) -> ClassId {
-        let (spec, (avoided, gpus)) = (&*job.spec, restrictions(state, id, job, now));
+    pub fn intern(&mut self, state: &State, id: JobId, job: &Job, view: &View) -> ClassId {
+        let (spec, (avoided, gpus)) = (&*job.spec, restrictions(state, id, job, view.now));
+        let user = view.full_for.contains_key(&job.user).then(|| job.user.clone());
         let mut class_id = ClassId::new(state, spec, &avoided, &gpus);
         while self.0.get(&class_id).is_some_and(|hosts| {
-            hosts.class.gpus != gpus || !hosts.class.matches(state, spec, &avoided)
+            (&hosts.class.gpus, &hosts.class.user) != (&gpus, &user)
+                || !hosts.class.matches(state, spec, &avoided)
         }) {
             class_id = class_id.next();
         }
         self.0.entry(class_id).or_insert_with(|| {
-            Hosts::new(JobClass { avoided, gpus, ..JobClass::new(state, spec) })
+            Hosts::new(JobClass { avoided, gpus, user, ..JobClass::new(state, spec) })
         });
         class_id
     }
@@ -131,7 +134,8 @@ impl Hosts {
 
     fn update_eligibility(&mut self, state: &State, fleet: &Fleet, slot: Slot) {
         let node = fleet.node(slot);
-        let is_open = node.schedulable && (!node.only_cleanup || self.class.is_cleanup());
+        let lacks_disk = fleet.view().lack_of_disk(node.capacity.id, self.class.user.as_ref());
+        let is_open = node.schedulable && (lacks_disk.is_none() || self.class.is_cleanup());
         let worker = state.workers.get(&node.capacity.id).filter(|_| is_open);
         self.eligible[slot] = worker.and_then(|worker| eligible_gpus(&self.class, worker));
     }

@@ -48,7 +48,7 @@ pub(super) fn obstacle(state: &State, view: &View, id: WorkerId, class: &JobClas
     if !view.in_touch.contains(&id) {
         return Obstacle::Unavailable(String::from("not connected to the leader"));
     }
-    let low_disk = view.low_disk.get(&id).filter(|_| !class.is_cleanup());
+    let low_disk = view.lack_of_disk(id, class.user.as_ref()).filter(|_| !class.is_cleanup());
     if let Some(reason) = view.unwell.get(&id).or(low_disk) {
         return Obstacle::Unavailable(format!("not accepting jobs: {reason}"));
     }

@@ -6,8 +6,8 @@ use std::{
 };
 
 use crate::model::{
-    AttemptId, Bytes, ForeignProgram, GpuUuid, JobId, Millis, Placement, Timestamp, WaitReason,
-    Worker, WorkerId,
+    AttemptId, Bytes, ForeignProgram, GpuUuid, JobId, Millis, Placement, Timestamp, UserName,
+    WaitReason, Worker, WorkerId,
 };
 
 /// Scheduler inputs that are known only to the leader, and are not part of the replicated state.
@@ -20,6 +20,9 @@ pub struct View {
     pub unwell: BTreeMap<WorkerId, String>,
     /// Workers that take only [cleanup jobs](crate::model::JobSpec::CLEANUP_LABEL), each with the reason.
     pub low_disk: BTreeMap<WorkerId, String>,
+    /// The workers that take only cleanup jobs from a user, whose output files fill their disks. Each has the reason.
+    #[doc(hidden)]
+    pub full_for: BTreeMap<UserName, BTreeMap<WorkerId, String>>,
     /// Time at which this controller became the leader. `drigs explain` uses it to predict when an attempt on an unreachable
     /// worker will be marked lost.
     pub leading_since: Timestamp,
@@ -81,6 +84,11 @@ impl MeasuredVram {
 }
 
 impl View {
+    /// Returns why the worker's disk has no room for the jobs of `user`, or without one for any job.
+    pub(super) fn lack_of_disk(&self, id: WorkerId, user: Option<&UserName>) -> Option<&String> {
+        self.low_disk.get(&id).or_else(|| self.full_for.get(user?)?.get(&id))
+    }
+
     pub(super) fn accepts_tasks(&self, id: WorkerId, worker: &Worker) -> bool {
         worker.is_ready() && !self.unwell.contains_key(&id)
     }

@@ -3,7 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    model::{Collect as _, JobId, Pause, PlacementRule, Policy, Queue, QueueOrder, Work},
+    model::{
+        Collect as _, JobId, Pause, PlacementRule, Policy, Queue, QueueOrder, UserName, Work,
+        WorkerId,
+    },
     scheduler::{
         Plan, View,
         context::Context,
@@ -166,6 +169,13 @@ impl Planner {
         let is_stale = self.estimator.as_ref().is_some_and(|estimator| estimator.is_stale(state));
         let is_valid = self.policy == state.policy()
             && self.level == state.counters.feature_level
+            && self
+                .fleet
+                .view()
+                .full_for
+                .iter()
+                .map(workers_of)
+                .eq(view.full_for.iter().map(workers_of))
             && !is_stale
             && !self.classes.is_full(self.classes_in_use);
         let touched: Option<Vec<Touched>> = touched.filter(|_| is_valid).map(Iterator::collect);
@@ -221,6 +231,13 @@ impl Planner {
     }
 
     fn reload_job(&mut self, state: &State, view: &View, id: JobId) {
-        self.subqueues.reload(state, &mut self.classes, self.estimator.as_ref(), id, view.now);
+        self.subqueues.reload(state, &mut self.classes, self.estimator.as_ref(), id, view);
     }
+}
+
+/// Leaves out the reasons of an entry of [`View::full_for`], which change with the free space.
+fn workers_of<'a>(
+    (user, workers): (&'a UserName, &'a BTreeMap<WorkerId, String>),
+) -> (&'a UserName, Vec<&'a WorkerId>) {
+    (user, workers.keys().collect())
 }

@@ -134,7 +134,7 @@ pub(super) fn recall_stalled(cx: &mut Context) {
 
 fn fits_elsewhere(cx: &mut Context, attempt: AttemptId, current: WorkerId) -> bool {
     let Some(job) = cx.state.jobs.get(&attempt.task.job) else { return false };
-    let class_id = cx.classes.intern(cx.state, attempt.task.job, job, cx.view.now);
+    let class_id = cx.classes.intern(cx.state, attempt.task.job, job, cx.view);
     let (hosts, fleet) = cx.refresh_hosts(class_id);
     hosts.offer(fleet, |slot, _| fleet.capacity(slot).id != current)
 }

@@ -125,6 +125,7 @@ fn assignment(
         prefetched: false,
         is_coordinated: false,
         common: None,
+        needed_room: None,
         node: 0,
         nodes: 1,
         world_size: 1,

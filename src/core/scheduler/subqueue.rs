@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     model::{BlobKind, Job, JobId, Millis, QueueName, TaskStatus, Timestamp, UserName, WaitReason},
     scheduler::{
+        View,
         avoidance::{depends_on_room, may_avoid, paused_workers},
         class::ClassId,
         group::{Group, Privileges},
@@ -133,9 +134,9 @@ impl Subqueues {
         classes: &mut ClassCache,
         estimator: Option<&RuntimeEstimator>,
         id: JobId,
-        now: Timestamp,
+        view: &View,
     ) {
-        let job = state.jobs.get(&id);
+        let (job, now) = (state.jobs.get(&id), view.now);
         let wait_state = job.and_then(|job| {
             let retry = retry_times(state, id).min();
             if job.queued_awake().is_empty() && retry.is_none() {
@@ -143,7 +144,7 @@ impl Subqueues {
             }
             blocked_state(state, id, job, retry, now).or_else(|| {
                 let owner = self.intern_owner(&job.spec.queue, &job.user);
-                let class = classes.intern(state, id, job, now);
+                let class = classes.intern(state, id, job, view);
                 let subqueue = Subqueue { owner, class, limit: job.spec.time_limit };
                 Some(WaitState::Queued(subqueue, rank(state, estimator, id, job)))
             })

@@ -65,6 +65,7 @@ struct Fixture {
     disconnected: Vec<WorkerId>,
     unhealthy: BTreeMap<WorkerId, String>,
     low_disk: BTreeMap<WorkerId, String>,
+    full_for: BTreeMap<crate::model::UserName, BTreeMap<WorkerId, String>>,
     vram: BTreeMap<GpuUuid, MeasuredVram>,
     memory: BTreeMap<WorkerId, super::MeasuredMemory>,
     planner: RefCell<Planner>,
@@ -95,6 +96,10 @@ impl Fixture {
         let bytes = |text| Bytes::parse(text, Bytes(1)).unwrap();
         match *words {
             ["low-disk", _] => drop(self.low_disk.insert(id, String::from("the disk is low"))),
+            ["full", _, "for", user] => {
+                let reason = format!("{user} holds most of the disk");
+                self.full_for.entry(user.into()).or_default().insert(id, reason);
+            }
             ["outside-memory", _, amount] => {
                 self.memory.entry(id).or_default().outside = bytes(amount)
             }
@@ -128,6 +133,7 @@ impl Fixture {
             in_touch: workers.filter(|id| !self.disconnected.contains(id)).collect(),
             unwell: self.unhealthy.clone(),
             low_disk: self.low_disk.clone(),
+            full_for: self.full_for.clone(),
             leading_since: crate::state::testing::NOON,
             lease: Millis::from_secs(20),
             vram: self.vram.clone().into(),

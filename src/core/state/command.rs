@@ -125,13 +125,13 @@ pub enum Command {
         worker: WorkerId,
         progress: crate::model::Progress,
     },
-    /// Records that a worker has deleted the only copy of a finished attempt's files, to make room.
+    /// Records that a worker has deleted output files of a finished attempt that had filled its disk.
     #[doc(hidden)]
     RecordDeletion {
         attempt: AttemptId,
         worker: WorkerId,
     },
-    /// Like `RecordDeletion`, for files that have reached the worker's `--keep-output`. It is only an event.
+    /// Like `RecordDeletion`, for output files that were deleted because of their age. It is only an event.
     #[doc(hidden)]
     RecordExpiry {
         attempt: AttemptId,
@@ -460,6 +460,7 @@ pub fn spec_level(spec: &JobSpec) -> u32 {
         (BATCH_LEVEL, spec.batch.is_some()),
         (PROJECTS_LEVEL, spec.project.is_some()),
         (RESUME_AND_GRANTS, spec.remote().resume.is_some() || spec.remote().optional_artifacts),
+        (crate::level::OUTPUT_FILES_LEVEL, spec.remote().discard_output),
         (SUBMODULES_LEVEL, spec.project().has_submodules()),
         (
             ENVIRONMENTS_LEVEL,

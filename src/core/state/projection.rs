@@ -131,7 +131,7 @@ impl State {
             }
             Command::RecordDeletion { attempt, worker: id } => {
                 let name = self.name_of(*id);
-                let text = Job::deletion_notice(*attempt, &name);
+                let text = Job::deletion_notice(*attempt, &name, self.counters.feature_level);
                 Note { worker: Some(name), ..job("FILES_DELETED", attempt.task.job, text) }
             }
             Command::SetAsleep { job: id, tasks, asleep } => {

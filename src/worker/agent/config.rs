@@ -121,10 +121,11 @@ pub struct WorkerArgs {
     /// Size beyond which --checkpoint-sync leaves out a task's oldest checkpoints
     #[arg(long, env = "DRIGS_CHECKPOINT_BUDGET", default_value = "50G", value_name = "SIZE", help_heading = OUTPUT)]
     pub checkpoint_budget: String,
-    /// Maximum time to keep the output of finished jobs
-    #[arg(long, env = "DRIGS_KEEP_OUTPUT", value_name = "TIME", default_value = "7d", help_heading = OUTPUT)]
+    /// Maximum time to keep the directories of finished jobs. `auto` is the cluster's retention period for those with output
+    /// files, and 7d for the others
+    #[arg(long, env = "DRIGS_KEEP_OUTPUT", value_name = "TIME", default_value = "auto", help_heading = OUTPUT)]
     pub keep_output: String,
-    /// Maximum total size of finished jobs' output; the newest is kept
+    /// Maximum total size of finished jobs' directories, besides the output files that are kept; the newest stay
     #[arg(long, env = "DRIGS_KEEP_OUTPUT_SIZE", value_name = "SIZE", default_value = "10G", help_heading = OUTPUT)]
     pub keep_output_size: String,
     /// Enforce the memory and CPU requests of jobs with cgroups, where available
@@ -200,6 +201,9 @@ pub struct Config {
     pub cache_limits: crate::data::cache::Limits,
     pub checkpoint_budget: Bytes,
     pub retention: Retention,
+    /// How long output files are kept, unless that is the cluster's retention period.
+    #[doc(hidden)]
+    pub output_age: Option<Millis>,
     pub limits: bool,
     pub run_as: RunAs,
     pub hooks: Hooks,
@@ -241,8 +245,10 @@ impl WorkerArgs {
             log_limit >= MIN_OUTPUT,
             "--log-limit {log_limit} is too small; the minimum is {MIN_OUTPUT}"
         );
-        let age =
-            Millis::parse(&self.keep_output, Millis::from_hours(24)).context("--keep-output")?;
+        let age = Some(&self.keep_output).filter(|it| *it != "auto");
+        let age = age.map(|it| Millis::parse(it, Millis::from_hours(24)));
+        let output_age = age.transpose().context("--keep-output")?;
+        let age = output_age.map_or(Retention::default().age, Millis::to_duration);
         let kept = size("--keep-output-size", &self.keep_output_size)?;
         let cpus = self.cpus.map_or_else(machine::cpus, u64::from);
         ensure!((1..=100_000).contains(&cpus), "--cpus {cpus} is out of range: 1 to 100000");
@@ -282,7 +288,8 @@ impl WorkerArgs {
                 all_images: size("--image-cache-size", &self.image_cache_size)?,
             },
             checkpoint_budget: size("--checkpoint-budget", &self.checkpoint_budget)?,
-            retention: Retention { age: age.to_duration(), bytes: kept.0, ..Retention::default() },
+            retention: Retention { age, bytes: kept.0, ..Retention::default() },
+            output_age,
             limits: self.limits,
             run_as: RunAs::parse(self.run_as.as_deref()).context("--run-as")?,
             hooks: Hooks {

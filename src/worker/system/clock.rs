@@ -53,6 +53,15 @@ pub fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
+/// Returns how long to wait, unless a file that is written now gets a later time than the Unix time `changed_at`. A time in whole
+/// seconds may come from a file system without finer ones. A time that is far ahead needs no wait, because the clock was set back.
+pub(crate) fn time_until_past(changed_at: Duration) -> Option<Duration> {
+    let now = Duration::try_from(clock_gettime(ClockId::RealtimeCoarse)).ok()?;
+    let resolution = Duration::from_secs(u64::from(changed_at.subsec_nanos() == 0));
+    let left = (changed_at + resolution).checked_sub(now)?;
+    (left <= resolution + CLOCK_TICK).then(|| left.max(Duration::from_millis(1)))
+}
+
 pub(crate) fn thread_cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }

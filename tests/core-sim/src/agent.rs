@@ -453,6 +453,7 @@ impl World {
                 return false;
             }
             Action::Account => {
+                self.cover("archived attempt reinstated");
                 let disk = &mut self.machines[number].disk;
                 let report = disk
                     .archived

@@ -191,7 +191,7 @@ impl World {
         self.answer_after(ready_at - now, machine, attempt, answer);
     }
 
-    /// Returns whether `size` is free now. Asserts that it is, if that costs no only copy.
+    /// Returns whether `size` is free now. Asserts that it is, if that costs no output files.
     fn make_room(&mut self, machine: usize, attempt: AttemptId, size: u64) -> bool {
         self.with_listing(machine, |listing| {
             let free = || listing.space().free.bytes;
@@ -222,7 +222,7 @@ impl World {
             owner: order.user.as_ref().map(ToString::to_string),
             has_unsaved_results: !order.spec.remote().artifacts.is_empty(),
             // Until it ends otherwise, because a power cut leaves no record.
-            was_stopped: true,
+            has_not_succeeded: true,
             ..Stored::default()
         };
         storage.stored.insert(Key::Attempt(attempt), stored);
@@ -274,12 +274,11 @@ impl World {
         }
         let excess =
             it.disk.storage.total(|it| it.owner.is_none()).saturating_sub(DATASET_CACHE_SIZE);
-        let up_to = if it.processes.is_empty() { Cost::OnlyCopy } else { Cost::JobOutput };
         self.with_listing(machine, |listing| {
             if excess > 0 {
                 room::shrink(listing, listing.list(Resource::Bytes, Cost::IdleCache), excess);
             }
-            room::for_low_disk(listing, up_to);
+            room::for_low_disk(listing);
         });
     }
 

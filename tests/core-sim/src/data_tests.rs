@@ -1,6 +1,6 @@
 //! Simulated runs in which jobs have data. Besides the oracle's usual checks, they hold three invariants:
 //!
-//! - No only copy is deleted while cheaper data remains.
+//! - No output file is deleted while cheaper data remains.
 //! - Every task that fits on a disk finishes, and hands its GPUs over at most once.
 //! - No job on reserved GPUs delays the waiting job beyond the documented bound.
 //!
@@ -24,7 +24,7 @@ const REQUIRED_COVERAGE: &[&str] = &[
     "job files deleted",
     "loan",
     "no room",
-    "only copy deleted",
+    "old output deleted",
     "preparation",
     "released during an upload",
     "restart during a download",
@@ -48,7 +48,7 @@ const PLANTS: &[(Plant, &str, u64)] = &[
 const SLACK: Time = MINUTE;
 
 #[test]
-fn only_copies_stay_tasks_finish_and_loans_end() {
+fn output_files_stay_tasks_finish_and_loans_end() {
     if let Some(seed) = sweep::env_number("DRIGS_SEED") {
         return println!("{:#?}", run(seed, None, true));
     }
@@ -69,7 +69,9 @@ fn only_copies_stay_tasks_finish_and_loans_end() {
 
 #[test]
 fn an_attempt_can_be_reinstated_after_its_worker_archived_it() {
-    assert!(run(400, None, false).contains_key("late result"));
+    // The first seed reaches this rare case. If it is outdated, that only costs time.
+    let is_reached = |seed| run(seed, None, false).contains_key("archived attempt reinstated");
+    println!("DRIGS_SEED={}", (1250..4000).find(|it| is_reached(*it)).expect("no seed reaches it"));
 }
 
 #[test]

@@ -411,7 +411,7 @@ impl World {
         it.disk.results.insert(attempt, report);
         self.oracle.ended(attempt, number, Some(ending.clone()), kind);
         if let Some(files) = self.files(number, attempt) {
-            files.was_stopped = kind == EndKind::Stopped && ending.reason != EndReason::User;
+            files.has_not_succeeded = ending.reason != EndReason::Success;
         }
         if self.machines[number].agent.is_some() {
             self.tell_exit(number, attempt);

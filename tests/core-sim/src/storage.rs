@@ -13,6 +13,8 @@ pub const SIZE: u64 = 1000;
 /// The free space below which the disk is low.
 pub const MINIMUM: u64 = 50;
 const WANTED_FOR: Time = 90 * SECOND;
+/// Stands for the seven days after which output files give way.
+const OLD_OUTPUT: Time = 120 * SECOND;
 
 #[derive(Default)]
 pub struct Storage {
@@ -38,7 +40,7 @@ pub struct Stored {
     pub attempts: Vec<AttemptId>,
     pub owner: Option<String>,
     pub has_unsaved_results: bool,
-    pub was_stopped: bool,
+    pub has_not_succeeded: bool,
 }
 
 /// The storage at one moment, as the worker sees it.
@@ -59,22 +61,22 @@ impl Storage {
         self.stored.values().filter(|it| is_counted(it)).map(|it| it.size).sum()
     }
 
-    /// Returns the size of the largest download that fits once no job runs, without the loss of an only copy.
+    /// Returns the size of the largest download that fits once no job runs, without the loss of output files.
     pub fn room(&self) -> u64 {
-        (SIZE - self.foreign - self.total(Stored::is_only_copy)).saturating_sub(MINIMUM)
+        (SIZE - self.foreign - self.total(Stored::has_output)).saturating_sub(MINIMUM)
     }
 }
 
 impl Stored {
-    fn is_only_copy(&self) -> bool {
-        self.has_unsaved_results || self.was_stopped
+    fn has_output(&self) -> bool {
+        self.has_unsaved_results || self.has_not_succeeded
     }
 }
 
 impl Listing<'_> {
-    /// Returns the size of the idle data that is no only copy.
+    /// Returns the size of the idle data that has no output files to keep.
     pub fn expendable(&self) -> u64 {
-        self.storage.borrow().total(|it| self.is_idle(it) && !it.is_only_copy())
+        self.storage.borrow().total(|it| self.is_idle(it) && !it.has_output())
     }
 
     fn is_idle(&self, stored: &Stored) -> bool {
@@ -83,12 +85,15 @@ impl Listing<'_> {
     }
 
     fn cost(&self, key: &Key, stored: &Stored) -> Option<Cost> {
-        let was_stopped = stored.was_stopped && self.plant != Some(Plant::StoppedJobsAreNotKept);
+        let is_kept = stored.has_unsaved_results
+            || (stored.has_not_succeeded && self.plant != Some(Plant::StoppedJobsAreNotKept));
         match key {
             Key::Dataset(_) if self.plant == Some(Plant::DatasetsAreNotEvicted) => None,
             Key::Dataset(_) if self.now < stored.used_at + WANTED_FOR => Some(Cost::WantedCache),
             Key::Dataset(_) => Some(Cost::IdleCache),
-            Key::Attempt(_) if stored.has_unsaved_results || was_stopped => Some(Cost::OnlyCopy),
+            Key::Attempt(_) if is_kept => {
+                (self.now >= stored.used_at + OLD_OUTPUT).then_some(Cost::OldOutput)
+            }
             Key::Attempt(_) => Some(Cost::JobFiles),
         }
     }
@@ -100,8 +105,8 @@ impl Stores for Listing<'_> {
     fn list(&self, _: Resource, _: Cost) -> Vec<Item<Key>> {
         let item = |(key, it): (&Key, &Stored)| {
             let cost = self.cost(key, it).filter(|_| self.is_idle(it))?;
-            let (age, owner) = (Duration::from_millis(self.now - it.used_at), it.owner.clone());
-            Some(Item { key: key.clone(), cost, size: it.size, age, owner })
+            let age = Duration::from_millis(self.now - it.used_at);
+            Some(Item { key: key.clone(), cost, size: it.size, age })
         };
         self.storage.borrow().stored.iter().filter_map(item).collect()
     }
@@ -109,12 +114,12 @@ impl Stores for Listing<'_> {
     fn delete(&self, Item { key, .. }: &Item<Key>) -> bool {
         let deleted = self.storage.borrow_mut().stored.remove(key).expect("it was listed");
         let what = match key {
-            Key::Attempt(id) if deleted.is_only_copy() => {
+            Key::Attempt(id) if deleted.has_output() => {
                 assert!(
                     self.expendable() == 0,
-                    "the only copy of {id} is deleted before cheaper data"
+                    "the output of {id} is deleted before cheaper data"
                 );
-                "only copy deleted"
+                "old output deleted"
             }
             Key::Attempt(_) => "job files deleted",
             Key::Dataset(_) => "dataset evicted",

@@ -273,6 +273,7 @@ fn report(number: u64, attempts: Vec<AttemptReport>) -> Report {
         progress: Vec::new(),
         deleted: Vec::new(),
         expired: Vec::new(),
+        full_for: Vec::new(),
         outside_memory: Default::default(),
         excess_memory: Vec::new(),
         activities: Vec::new(),

@@ -101,7 +101,7 @@ class Rebuilds(MachinesTest):
         a.drigs("storage", "set", "--retention", "1m")
         stored = a.store_data()
         a.run("touch", "code")
-        stopped = a.submit("--files=code", "--time=1s", "--", "sleep", 60)
+        stopped = a.submit("--files=code", "--time=2s", "--", "sh", "-c", "touch model; sleep 60")
         for job, text in ((stored, "after the retention period"), (stopped, "--keep-output")):
             wait_for(text, lambda job=job, text=text: text in a.drigs("inspect", job).stdout, timeout=240, interval=2)
             self.assertEqual(a.drigs("events", "--job", job).stdout.count(text), 1)

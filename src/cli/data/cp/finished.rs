@@ -16,15 +16,17 @@ use crate::context::pages;
 use crate::{Failure, Session};
 use drigs_client::api::{Api, ErrorKind, MAX_PAGE_SIZE, TargetRef, TaskFilter};
 use drigs_client::blob::{self, Error, Source, StoredFiles, Walked};
-use drigs_core::model::{AttemptId, Collect as _, TaskId, TaskState};
+use drigs_core::model::{AttemptId, Collect as _, Layout, TaskId, TaskState};
 
-/// The latest attempts of a job's finished tasks.
+/// One attempt of each task that is copied.
 #[derive(Default)]
 pub struct Attempts {
     /// Each attempt and its number of nodes, by task index.
     latest: BTreeMap<u32, (AttemptId, u32)>,
     /// Whether a whole array is copied.
     pub is_array: bool,
+    /// Whether an attempt's number of nodes is not known, so that only the first is read.
+    pub may_lack_nodes: bool,
 }
 
 /// A copy of one path from a job's finished tasks.
@@ -40,8 +42,12 @@ pub struct Finished<'a> {
 }
 
 impl Attempts {
-    /// Lists the attempts of `target`. There are none once the job's record is deleted.
-    pub async fn find(target: TargetRef, session: &Session<'_>) -> Result<Attempts, Failure> {
+    /// Lists the attempts of `target` with this `number`, or else the last that ran. There are none once the job's record is deleted.
+    pub async fn find(
+        target: TargetRef,
+        number: Option<u32>,
+        session: &Session<'_>,
+    ) -> Result<Attempts, Failure> {
         let (job, index) = (target.job(), target.index());
         let detail = match session.api.job(job, session.consistency).await {
             Err(error) if error.kind == ErrorKind::NotFound => return Ok(Attempts::default()),
@@ -51,16 +57,27 @@ impl Attempts {
             return Err(Failure::not_found(format!("job {job} has no task {index}")));
         }
         let is_array = detail.job.is_array && index.is_none();
-        let states = vec![TaskState::Completed, TaskState::Failed, TaskState::Cancelled];
+        let states = match is_array {
+            true => vec![TaskState::Completed, TaskState::Failed, TaskState::Cancelled],
+            false => Vec::new(),
+        };
         let filter = TaskFilter { job, index, states, limit: MAX_PAGE_SIZE, after: None };
-        let mut latest = BTreeMap::new();
+        let mut found = Attempts { is_array, ..Attempts::default() };
         let mut tasks = pages::tasks(session.api, filter, session.consistency);
         while let Some(task) = tasks.try_next().await? {
-            let id = AttemptId { task: TaskId { job, index: task.index }, number: task.attempt };
-            let nodes = task.worker_names.len() as u32;
-            latest.extend((nodes > 0).then_some((task.index, (id, nodes))));
+            let number = number.or(task.earlier_run).unwrap_or(task.attempt);
+            let nodes = match task.worker_names.len() as u32 {
+                _ if number == 0 || number > task.attempt => continue,
+                nodes @ 1.. if number == task.attempt => nodes,
+                _ => {
+                    found.may_lack_nodes |= detail.spec.layout == Layout::Anywhere;
+                    detail.spec.nodes()
+                }
+            };
+            let id = AttemptId { task: TaskId { job, index: task.index }, number };
+            found.latest.insert(task.index, (id, nodes));
         }
-        Ok(Attempts { latest, is_array })
+        Ok(found)
     }
 
     pub fn is_empty(&self) -> bool {

@@ -160,7 +160,7 @@ fn same_body(one: &Assignment, other: &Assignment) -> bool {
         && (one.idle_gpus, &one.node_list) == (other.idle_gpus, &other.node_list)
         && (one.node, one.nodes, one.world_size) == (other.node, other.nodes, other.world_size)
         && (one.begun, &one.master) == (other.begun, &other.master)
-        && one.is_coordinated == other.is_coordinated
+        && (one.is_coordinated, &one.needed_room) == (other.is_coordinated, &other.needed_room)
 }
 
 fn same_spec(one: &Arc<JobSpec>, other: &Arc<JobSpec>) -> bool {
@@ -182,6 +182,7 @@ fn body(order: &Assignment, spec: u64) -> proto::OrderBody {
         node_list: order.node_list.to_proto(),
         read_ahead: order.read_ahead.to_proto(),
         is_coordinated: order.is_coordinated,
+        needed_room: order.needed_room.to_proto(),
     }
 }
 
@@ -281,6 +282,7 @@ impl Decoder {
             read_ahead: Wire::from_proto(body.read_ahead, "order.read_ahead")?,
             is_coordinated: body.is_coordinated,
             common: None,
+            needed_room: Wire::from_proto(body.needed_room, "order.needed_room")?,
         };
         Ok(Cached { order, spec: body.spec })
     }

@@ -275,6 +275,7 @@ convert!(
 message!(TaskView + Numbers <=> TaskView {
     task_id, index, status, attempt, failures, worker_names, gpus, stopping, ended, parameters, results, stage,
     latest_end: latest_end_ms,
+    earlier_run,
     placed_at: placed_at_ms,
     started_at: started_at_ms,
     ended_at: ended_at_ms,

@@ -5,7 +5,7 @@ use super::wire::{Malformed, Wire, invalid};
 use crate::rpc::proto::{self, rule_change::Kind};
 use drigs_core::model::{
     AttemptId, AttemptStage, Barrier, EndReason, Ending, Gpu, GpuGrant, GpuHealth, Grant, JobId,
-    Placement, PlacementRule, Progress, Queue, Reservation, Role, RuleChange, Rules, Slice,
+    Placement, PlacementRule, Progress, Queue, Reservation, Role, Room, RuleChange, Rules, Slice,
     StateSet, StopReason, Tail, TaskId, TaskState, TokenChange, TokenHash, UserName, UserRule,
 };
 use drigs_core::state::Target;
@@ -59,10 +59,11 @@ message!(GpuGrant <=> GpuGrant { gpu, share: share_bytes });
 
 message!(Ending <=> Ending in "ending." {
     reason, exit_code, signal, message, blameless, tail, metrics, results, is_final, cuda_code, lacks_room,
-    blames_peer, failed_before_stop,
+    blames_peer, failed_before_stop, needed_room,
     at: at_ms,
     ran_for: ran_for_ms,
 });
+message!(Room <=> Room { memory: memory_bytes, disk: disk_bytes, inodes, path });
 message!(Tail <=> Tail { text, of: of_bytes, rank });
 enumeration!(EndReason {
     Success,

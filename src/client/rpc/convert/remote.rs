@@ -10,7 +10,7 @@ use drigs_core::model::{
 
 message!(Remote <=> Remote in "remote." {
     files, artifacts, inputs, checkpoint_sync, secrets, ports, service, interactive,
-    optional_artifacts, resume,
+    optional_artifacts, resume, discard_output,
 });
 message!(Resume <=> Resume { job, task });
 message!(Input <=> Input { job, task, path, dest });

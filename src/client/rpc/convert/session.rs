@@ -32,6 +32,7 @@ message!(HostPaths <=> HostPaths { directory, environments, dataset_paths, cache
 message!(PathReport <=> PathReport { id, missing, has_account });
 message!(MissingPaths <=> MissingPaths { directory, environments, dataset_paths, cached_datasets });
 message!((AttemptId, String) <=> AttemptWarning { attempt, text });
+message!((UserName, String) <=> FullFor { user, reason });
 message!((AttemptId, Millis) <=> Releasable { attempt, since_exit_ms });
 message!((AttemptId, Progress) <=> AttemptProgress { attempt, progress });
 message!((AttemptId, Bytes) <=> ExcessMemory { attempt, size_bytes });
@@ -48,6 +49,7 @@ message!(Report <=> Report {
     outside_memory: outside_memory_bytes,
     activities where bounded_activities,
     problems where bounded_problems,
+    full_for where bounded_reasons,
     results where bounded_results,
     host where printable_host,
     gpus where plausible_update,
@@ -111,6 +113,7 @@ convert!(
 
 message!(Welcome <=> Welcome in "welcome." {
     worker, epoch, cluster_id, term, controllers, lost_after, protection, removed_users, gpus, maintenance,
+    retention: retention_ms,
     // A lease of zero would stop every job at once.
     lease: lease_ms where is_set,
 });
@@ -121,7 +124,8 @@ message!((Uuid, TokenHash) <=> EnrolRequest { worker, hash });
 fn reported(outcome: proto::Ending, field: &'static str) -> Checked<Ending> {
     let outcome = Ending::from_proto(outcome, field)?;
     let results = outcome.results.filter(|it| it.size() <= Results::MAX_SIZE);
-    Ok(Ending { message: truncated(outcome.message, field)?, results, ..outcome })
+    let needed_room = outcome.needed_room.filter(|it| it.path.len() <= MAX_REASON_BYTES);
+    Ok(Ending { message: truncated(outcome.message, field)?, results, needed_room, ..outcome })
 }
 
 fn plausible_worker(worker: RegisterWorker, _: &'static str) -> Checked<RegisterWorker> {
@@ -172,6 +176,14 @@ fn bounded_activities(
     field: &'static str,
 ) -> Checked<Vec<(AttemptId, String)>> {
     Ok(all.into_iter().filter(|(_, text)| printable(text, field).is_ok()).take(MAX_GPUS).collect())
+}
+
+fn bounded_reasons(
+    all: Vec<(UserName, String)>,
+    field: &'static str,
+) -> Checked<Vec<(UserName, String)>> {
+    let cut = |(user, text)| Ok((user, truncated(Some(text), field)?.unwrap_or_default()));
+    all.into_iter().take(MAX_LABELS).map(cut).collect()
 }
 
 fn bounded_results(

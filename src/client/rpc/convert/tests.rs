@@ -110,6 +110,7 @@ fn wire_bytes_are_stable() {
         progress: Vec::new(),
         deleted: Vec::new(),
         expired: Vec::new(),
+        full_for: Vec::new(),
         outside_memory: Default::default(),
         excess_memory: Vec::new(),
         activities: Vec::new(),

@@ -77,7 +77,7 @@ const ENDS = {
   OUT_OF_MEMORY_HOST: "Out of memory",
   OUT_OF_MEMORY_GPU: "Out of VRAM",
   VRAM_LIMIT: "Used more VRAM than its share",
-  DISK_FULL: "Filled the disk",
+  DISK_FULL: "Out of disk space",
   NODE_LOST: "Node lost",
   START_FAILED: "Failed to start",
   GANG_FAILED: "Failed on another node",

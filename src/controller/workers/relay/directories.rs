@@ -12,11 +12,11 @@ use drigs_client::api::{ApiError, ErrorKind};
 use drigs_core::model::{Attempt, AttemptId, Capabilities, Part, UserName};
 use drigs_core::state::State;
 
-/// Returns the job's owner and the attempt `id`. The state records only a task's latest attempt.
+/// Returns the job's owner and the attempt `id`, which is `None` if it is an earlier one than the state records.
 ///
 /// # Errors
-/// As [`attempts::find`], except that the latest attempt of a finished task is found.
-pub async fn find(raft: &Raft, id: AttemptId) -> Result<(UserName, Attempt), ApiError> {
+/// As [`attempts::find`], except that an attempt which has ended is found.
+pub async fn find(raft: &Raft, id: AttemptId) -> Result<(UserName, Option<Attempt>), ApiError> {
     if let Err(error) = attempts::find(raft, id).await
         && error.kind != ErrorKind::Conflict
     {
@@ -34,7 +34,37 @@ pub async fn find(raft: &Raft, id: AttemptId) -> Result<(UserName, Attempt), Api
         task = history.task(id.task).await.map_err(store_error)?;
     }
     let attempt = task.as_ref().and_then(last_attempt).filter(|it| it.number == id.number);
-    owner.zip(attempt.cloned()).ok_or_else(|| attempts::ended(id))
+    let owner = owner.filter(|_| task.as_ref().is_some_and(|it| id.number <= it.attempts));
+    Ok((owner.ok_or_else(|| attempts::ended(id))?, attempt.cloned()))
+}
+
+/// Returns the workers to ask for an attempt of which the state has no record. Older workers would not check the node.
+///
+/// # Errors
+/// The job's data was deleted.
+pub fn candidates(state: &State, id: AttemptId) -> Result<Vec<Uuid>, ApiError> {
+    if is_deleted(state, id) {
+        let message = format!("the data of job {} was deleted", id.task.job);
+        return Err(ApiError::new(ErrorKind::NotFound, message));
+    }
+    let connected = state.workers.values().filter(|it| it.is_connected());
+    Ok(connected
+        .filter(|it| it.capabilities.contains(Capabilities::GANGS))
+        .map(|it| it.uuid)
+        .collect())
+}
+
+/// Returns the error for an attempt that none of its [`candidates`] has.
+pub fn nowhere(id: AttemptId) -> ApiError {
+    let message = format!(
+        "no connected worker has the directory of attempt {id}: it never started, its files were deleted, or its worker is away or needs an upgrade; see `drigs events --job {}`",
+        id.task.job
+    );
+    ApiError::new(ErrorKind::NotFound, message)
+}
+
+fn is_deleted(state: &State, id: AttemptId) -> bool {
+    u32::try_from(id.task.job.0).is_ok_and(|it| state.counters.deleted_jobs.contains(it))
 }
 
 /// Returns the worker of `part`, which belongs to `attempt`.
@@ -49,11 +79,10 @@ pub fn worker(
     part: &Part,
 ) -> Result<Uuid, ApiError> {
     let job = id.task.job;
-    let is_deleted = u32::try_from(job.0).is_ok_and(|it| state.counters.deleted_jobs.contains(it));
     let message = match state.workers.get(&part.slice.worker) {
         None => format!("the worker of attempt {id} was removed"),
         Some(worker) if part.is_live() => return Ok(worker.uuid),
-        Some(_) if is_deleted => format!("the data of job {job} was deleted"),
+        Some(_) if is_deleted(state, id) => format!("the data of job {job} was deleted"),
         Some(_) if attempt.started_at.is_none() => format!("attempt {id} never started"),
         Some(worker) if !worker.is_connected() => {
             format!("worker {} is not connected; see `drigs workers`", worker.name)

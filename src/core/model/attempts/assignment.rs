@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{
     AllocatedNode, AttemptId, CommonProgress, Ending, Epoch, IdleGpuRule, InputTree, JobSpec,
-    LostAfter, Millis, RenewalGrant, Slice, StopReason, UserName,
+    LostAfter, Millis, RenewalGrant, Room, Slice, StopReason, UserName,
 };
 
 /// A worker's desired state: all attempts that the leader has assigned to it. Attempts that are queued on the worker (prefetched)
@@ -73,6 +73,9 @@ pub struct Assignment {
     /// Set from the common start of a coordinated attempt on. Until then, its command must wait.
     #[doc(hidden)]
     pub common: Option<CommonProgress>,
+    /// See [`Task::needed_room`](crate::model::Task::needed_room).
+    #[doc(hidden)]
+    pub needed_room: Option<Box<Room>>,
 }
 
 /// The rendezvous address at which rank 0 listens for the other ranks.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{
     AttemptStage, Barrier, Bytes, CommonProgress, Deadline, JobId, JobSpec, Metrics, Millis,
-    ParseIdError, Progress, Results, Slice, Timestamp, WorkerId, is_default,
+    ParseIdError, Progress, Results, Room, Slice, Timestamp, WorkerId, is_default,
 };
 
 /// The status and retry counters of a task that has been assigned to a worker at least once. Before that, a task has no record of
@@ -37,6 +37,10 @@ pub struct Task {
     #[serde(default, skip_serializing_if = "is_default")]
     #[doc(hidden)]
     pub unstarted: u32,
+    /// The [room](Ending::needed_room) for all further attempts, once one has caused a shortage.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[doc(hidden)]
+    pub needed_room: Option<Box<Room>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -154,11 +158,16 @@ pub struct Ending {
     #[serde(skip)]
     #[doc(hidden)]
     pub is_final: bool,
-    /// The attempt did not start, because the worker's disk had no room for it. The task tries other workers, and then waits.
+    /// The attempt did not start, because the worker had no room for it. The task tries other workers, and then waits.
     /// If the attempt is also blameless, it ran and was [crowded out](Ending::is_crowded_out).
     #[serde(default, skip_serializing_if = "is_default")]
     #[doc(hidden)]
     pub lacks_room: bool,
+    /// What a worker must have free for the next attempt. Set if the job caused a shortage but may fit in clearly more room, and
+    /// if a worker then refuses it for lack of that room.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[doc(hidden)]
+    pub needed_room: Option<Box<Room>>,
     /// The program's error on this node usually only follows a failure on another, as a closed connection does.
     #[serde(default, skip_serializing_if = "is_default")]
     #[doc(hidden)]
@@ -220,7 +229,7 @@ named_enum! {
         User = "USER",
         /// A dependency of the job can no longer be satisfied.
         DependencyFailed = "DEPENDENCY_FAILED",
-        /// The worker stopped the job, because it wrote the most to a nearly full disk.
+        /// The job filled a disk. If it runs again without a retry, it may only have lacked disk space.
         DiskFull = "DISK_FULL",
     }
 }
@@ -267,6 +276,13 @@ impl Task {
     pub fn never_started(&self, number: u32) -> bool {
         let last_ended = self.attempts.saturating_sub(u32::from(self.attempt().is_some()));
         last_ended.checked_sub(number).is_some_and(|later| later < self.unstarted)
+    }
+
+    /// Returns the number of the last attempt that has ended and may have started, or 0.
+    #[doc(hidden)]
+    pub fn last_run(&self) -> u32 {
+        let last_ended = self.attempts.saturating_sub(u32::from(self.attempt().is_some()));
+        last_ended.saturating_sub(self.unstarted)
     }
 
     /// Whether the task waits again because its last attempt gave its resources to other jobs before it started.
@@ -427,6 +443,7 @@ impl Ending {
             metrics: None,
             is_final: false,
             lacks_room: false,
+            needed_room: None,
             blames_peer: false,
             failed_before_stop: false,
             cuda_code: None,

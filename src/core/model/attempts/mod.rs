@@ -9,6 +9,7 @@ pub(super) mod progress;
 pub(super) mod quick_failures;
 pub(super) mod refusal;
 pub(super) mod results;
+pub(super) mod room;
 pub(super) mod stage;
 pub(super) mod state_set;
 pub(super) mod streaks;

@@ -145,17 +145,21 @@ impl Job {
 
     /// Returns the text that tells a job's owner of a `RecordDeletion`. Changing it needs a new feature level.
     #[doc(hidden)]
-    pub fn deletion_notice(attempt: AttemptId, worker: &WorkerName) -> String {
-        format!(
-            "attempt {attempt} on {worker}: its files were deleted early, because files that were stored nowhere else filled the worker's disk"
-        )
+    pub fn deletion_notice(attempt: AttemptId, worker: &WorkerName, level: u32) -> String {
+        let what = match level >= crate::level::OUTPUT_FILES_LEVEL {
+            true => "it had filled the worker's disk, so its newest output files were deleted",
+            false => {
+                "its files were deleted early, because files that were stored nowhere else filled the worker's disk"
+            }
+        };
+        format!("attempt {attempt} on {worker}: {what}")
     }
 
     /// Returns the text of the event of a `RecordExpiry`.
     #[doc(hidden)]
     pub fn expiry_notice(attempt: AttemptId, worker: &WorkerName) -> String {
         format!(
-            "attempt {attempt} on {worker}: its files, which were stored nowhere else, were deleted after the worker's --keep-output"
+            "attempt {attempt} on {worker}: its output files were deleted because of their age; see the retention period and the worker's --keep-output"
         )
     }
 

@@ -38,6 +38,10 @@ pub struct Remote {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub resume: Option<Resume>,
+    /// Whether the worker may delete the job's output files as it does those of a job that has stored its artifacts.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub discard_output: bool,
 }
 
 /// The job whose checkpoints a new job starts with. They are copied at submission, so the two jobs are independent afterwards.
@@ -121,6 +125,7 @@ pub(crate) static EMPTY: Remote = Remote {
     interactive: false,
     optional_artifacts: false,
     resume: None,
+    discard_output: false,
 };
 
 impl Remote {

@@ -3,8 +3,8 @@
 use super::unavailable_gpus::unavailable_gpus;
 use crate::{
     model::{
-        Blocker, Capabilities, Condition, Job, JobId, Layout, Millis, Reservation, Sort as _,
-        TaskId, TaskStatus, Timestamp, WaitReason, Worker, WorkerId, counted,
+        Blocker, Capabilities, Condition, EndReason, Job, JobId, Layout, Millis, Reservation,
+        Sort as _, TaskId, TaskStatus, Timestamp, WaitReason, Worker, WorkerId, counted,
     },
     scheduler::{
         Reasons,
@@ -188,8 +188,10 @@ impl Waiting<'_> {
             let retry = expected_time(*not_before, now);
             let why = last.as_ref().and_then(|ending| ending.display_message());
             let why = why.map_or(String::new(), |message| format!(": {message}"));
-            if last.as_ref().is_some_and(|it| it.lacks_room && !it.is_crowded_out()) {
-                return Some(format!("{task} waits for disk space, and tries again {retry}{why}"));
+            if let Some(last) = last.as_ref().filter(|it| it.lacks_room && !it.is_crowded_out()) {
+                let is_memory = last.reason == EndReason::OutOfMemoryHost;
+                let what = if is_memory { "free memory" } else { "disk space" };
+                return Some(format!("{task} waits for {what}, and tries again {retry}{why}"));
             }
             Some(format!("{task} failed{ended} and will be retried {retry}{why}"))
         };

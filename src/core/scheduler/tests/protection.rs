@@ -19,6 +19,24 @@ fn a_worker_with_a_low_disk_takes_only_cleanup_jobs() {
 }
 
 #[test]
+fn a_worker_that_is_full_for_one_user_takes_the_jobs_of_the_others() {
+    let fixture = &mut Fixture::default();
+    run(
+        fixture,
+        "level 28; worker a; worker b; job j user bob label worker=a; plan; full a for bob",
+    );
+    let others = "job j user ann label worker=a; job j user bob label cleanup=a";
+    let plan = run(fixture, &format!("{others}; job j user bob label worker=b; follow"));
+    assert!(
+        ["2.0 -> a\n", "3.0 -> a\n", "4.0 -> b\n", "1 wait"].iter().all(|it| plan.contains(it)),
+        "{plan}"
+    );
+    assert!(run(fixture, "explain 1").contains("not accepting jobs: bob holds most of the disk"));
+    fixture.full_for.clear();
+    assert_eq!(run(fixture, "plan"), "1.0 -> a\n");
+}
+
+#[test]
 fn under_fair_share_a_priority_preempts_no_other_user() {
     for (urgent, preempts) in [
         ("job j gpus 1 user bob prio 1000", false),

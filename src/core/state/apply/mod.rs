@@ -20,6 +20,7 @@ mod readers;
 mod refusals;
 mod remote;
 mod resume;
+mod retries;
 mod rules;
 mod secrets;
 mod sleep;

@@ -83,7 +83,8 @@ impl State {
     pub(super) fn record_deletion(&mut self, id: AttemptId, worker: WorkerId) -> Outcome {
         let name = &self.workers.get(&worker).ok_or(Rejection::UnknownWorker(worker))?.name;
         if let Some(job) = self.jobs.get(&id.task.job) {
-            let warning = Some(Arc::new(Job::deletion_notice(id, name)));
+            let warning =
+                Some(Arc::new(Job::deletion_notice(id, name, self.counters.feature_level)));
             self.put_job(id.task.job, Job { warning, ..job.clone() });
         }
         Ok(Vec::new())

@@ -135,6 +135,9 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
             let (worker, epoch) = part(&mut words, state, attempt);
             let mut ending = ending(&mut words);
             ending.lacks_room = words.take("no-room");
+            ending.needed_room = words.take("needs-memory").then(|| {
+                Box::new(crate::model::Room { memory: Bytes::from_gib(1), ..Default::default() })
+            });
             ending.ran_for = words.take("ran").then(|| words.millis());
             if words.take("result") {
                 let values = [(words.parse(), words.parse())].into();

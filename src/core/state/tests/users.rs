@@ -160,6 +160,26 @@ fn a_job_that_is_crowded_out_runs_again_a_limited_number_of_times() {
 }
 
 #[test]
+fn a_task_that_lacks_room_names_the_shortage_and_keeps_what_it_needs() {
+    use crate::model::{EndReason::*, TaskId, TaskStatus};
+    let ends = ["NODE_LOST no-room", "NODE_LOST no-room needs-memory", "NODE_LOST"];
+    for (level, expected) in [
+        (27, [(NodeLost, false); 3]),
+        (28, [(DiskFull, false), (OutOfMemoryHost, true), (NodeLost, true)]),
+    ] {
+        let mut world = cluster();
+        accept(&mut world, &format!("level {level}; job j"));
+        for ((number, end), expected) in (1..).zip(ends).zip(expected) {
+            accept(&mut world, &format!("+1h; place 1.0 on a; end 1.0.{number} {end}"));
+            let task = world.state.tasks.get(&TaskId { job: JobId(1), index: 0 }).unwrap();
+            let TaskStatus::Queued { last: Some(last), .. } = &task.status else { panic!("{end}") };
+            assert_eq!((last.reason, task.needed_room.is_some()), expected, "{level}: {end}");
+            assert_eq!((task.failures, task.last_run()), (0, 0));
+        }
+    }
+}
+
+#[test]
 fn a_removal_separates_the_datasets_of_two_people_even_if_time_goes_back() {
     let mut world = cluster();
     accept(&mut world, "level 23; +100h");

@@ -131,6 +131,8 @@ pub struct Conditions {
     pub is_undecided: bool,
     /// Why the worker's disk has no room for this job.
     pub low_disk: Option<String>,
+    /// The [room](Ending::needed_room) that the task needs, with the reason why this worker does not have it.
+    pub missing_room: Option<(Box<drigs_core::model::Room>, String)>,
     /// Why this job cannot run on this worker.
     pub refusal: Option<String>,
 }
@@ -142,7 +144,9 @@ impl Conditions {
     pub fn admit(self, stage: &Stage, needs_download: bool, now: Now) -> Option<Event> {
         let lost = |why: String| outcome(EndReason::NodeLost, &why, now);
         let refusal = self.refusal.map(|why| outcome(EndReason::StartFailed, &why, now));
-        let refusal = self.low_disk.map(|why| Ending { lacks_room: true, ..lost(why) }).or(refusal);
+        let full = |needed_room, why| Ending { lacks_room: true, needed_room, ..lost(why) };
+        let refusal = self.missing_room.map(|(room, why)| full(Some(room), why)).or(refusal);
+        let refusal = self.low_disk.map(|why| full(None, why)).or(refusal);
         let refusal = self.blocker.map(lost).or(refusal.filter(|_| !self.is_undecided));
         match refusal.filter(|_| *stage == Stage::Waiting) {
             Some(outcome) => Some(Event::Finished(outcome)),

@@ -32,6 +32,10 @@ impl Job {
         Some(Job { container: container.and_then(container_root), launch, shim, ended_at })
     }
 
+    pub fn user(&self) -> Option<&str> {
+        self.launch.env.get(crate::system::env::JOB_USER).map(String::as_str)
+    }
+
     /// Returns the uid that owns the job's files.
     pub fn uid(&self) -> u32 {
         let account = self.launch.dirs.as_ref().and_then(|it| it.account.as_ref());

@@ -1,13 +1,13 @@
 //! Finds the job that causes a shortage of memory or disk. No I/O.
 //!
 //! A job's *growth* is how far its highest use has risen in its *window*, the last quarter of its life. So a job that replaces a
-//! checkpoint, repeats a burst or has finished loading does not grow. The *cause* is the job that grows most, unless the use outside
-//! DRIGS has grown more in the same time.
+//! checkpoint, repeats a burst or has finished loading does not grow. Of the jobs that have grown more than the use outside DRIGS,
+//! the *cause* is the one that has grown most in the shortest of their windows.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::system::clock::BootTime;
-use drigs_core::model::{AttemptId, Ending, Millis};
+use drigs_core::model::{AttemptId, Millis};
 
 /// One measurement of a resource.
 #[derive(Clone, Debug, Default)]
@@ -36,14 +36,13 @@ pub enum Blame {
     /// This other job is the cause, and holds this amount.
     Job(AttemptId, u64),
     Outside,
-    /// Nothing else is the cause, but the job holds too little to know that it cannot fit.
+    /// Nothing has grown, or the job holds almost nothing.
     Crowded,
+    /// The job is the cause, but this amount that it holds is too little to know that it fits nowhere.
+    Cause(u64),
     /// The job holds this amount, which is most of what it ever had room for.
     Own(u64),
 }
-
-/// A [`Blame`], with the explanation for the job's user.
-pub type Verdict = (Blame, String);
 
 struct History {
     first_seen: BootTime,
@@ -53,6 +52,10 @@ struct History {
     /// The last point before the window.
     before: Point,
     window: VecDeque<Point>,
+    /// Each rise of the highest use. Older ones are thinned out.
+    peaks: Vec<(BootTime, u64)>,
+    /// The use outside DRIGS before the job's first sample, and at its last.
+    first_outside: u64,
     outside: u64,
 }
 
@@ -67,6 +70,8 @@ struct Point {
 }
 
 const POINTS_PER_LIFE: u64 = 64;
+/// The time between two [peaks](History::peaks) that are kept is at most their age divided by this.
+const PEAKS_PER_AGE: u64 = 8;
 /// How long a job that has ended can still be judged.
 const KEPT_FOR: Millis = Millis::from_secs(60);
 /// Jobs that end within this time have suffered the same shortage.
@@ -95,6 +100,7 @@ impl Ledger {
         let latest = history.latest();
         if held > latest.peak {
             history.window.push_back(Point { held, peak: held, ..latest });
+            history.peaks.push((last.at + Millis(1), held));
         }
     }
 
@@ -110,15 +116,35 @@ impl Ledger {
     /// Returns the job to stop on a file system with this [minimum](crate::system::space::Space::minimum), if that helps.
     pub fn victim(&self, minimum: u64) -> Option<AttemptId> {
         let (cause, last) = (self.cause()?, self.last()?);
-        let others = last.held.iter().filter(|(attempt, _)| **attempt != cause);
-        let next_save = others.map(|(attempt, held)| self.size(*attempt).saturating_sub(*held));
         let needed = match self.blame(cause) {
-            Blame::Own(_) => next_save.max().unwrap_or(0) / 4 * 5 + minimum / 4,
+            Blame::Own(_) => self.room_for_saves(minimum, Some(cause)),
             // Without a smaller job, the disk would still be too full for any other.
-            Blame::Crowded if self.size(cause) >= minimum => minimum / 16,
+            Blame::Cause(size) if size < minimum => 0,
+            Blame::Cause(_) if last.held.len() > 1 => minimum / 4,
+            Blame::Cause(_) => minimum / 16,
             Blame::Crowded | Blame::Job(..) | Blame::Outside => 0,
         };
         (last.free < needed).then_some(cause)
+    }
+
+    /// Returns what must be free for any job but `except` to reach its [size](Self::size) again, as it does with its next save.
+    pub fn room_for_saves(&self, minimum: u64, except: Option<AttemptId>) -> u64 {
+        let others = self.last().into_iter().flat_map(|it| &it.held);
+        let others = others.filter(|(attempt, _)| Some(**attempt) != except);
+        let next_save = others.map(|(attempt, held)| self.size(*attempt).saturating_sub(*held));
+        next_save.max().unwrap_or(0) / 4 * 5 + minimum / 4
+    }
+
+    /// Whether the job is to blame, or grows beside a cause for which `is_same_user` holds. The use outside DRIGS must have grown by less
+    /// than the job's size in its whole life.
+    pub fn has_filled(&self, attempt: AttemptId, is_same_user: impl Fn(AttemptId) -> bool) -> bool {
+        let Some(own) = self.jobs.get(&attempt) else { return false };
+        let is_cause = match self.blame(attempt) {
+            Blame::Own(_) | Blame::Cause(_) => true,
+            Blame::Job(other, _) => is_same_user(other) && self.is_growing(own),
+            Blame::Outside | Blame::Crowded => false,
+        };
+        is_cause && own.outside.saturating_sub(own.first_outside) < own.size()
     }
 
     pub fn blame(&self, attempt: AttemptId) -> Blame {
@@ -126,16 +152,19 @@ impl Ledger {
             return Blame::Crowded;
         };
         let is_beside = |it: &History| own.last_seen.since(it.last_seen) <= SAME_SHORTAGE;
-        if let Some(other) = self.cause_among(|_, it| is_beside(it)).filter(|it| *it != attempt) {
+        let cause = self.cause_among(|_, it| is_beside(it));
+        if let Some(other) = cause.filter(|it| *it != attempt) {
             return Blame::Job(other, self.size(other));
         }
         if own.outside_growth() > own.growth().max(last.negligible) {
             return Blame::Outside;
         }
         let all: u64 = self.jobs.values().filter(|it| is_beside(it)).map(History::size).sum();
-        match own.size() > last.small.max(all / 4).max(own.room / 4 * 3) {
-            true => Blame::Own(own.size()),
-            false => Blame::Crowded,
+        let (size, fills_room) = (own.size(), own.size() > own.room / 4 * 3);
+        match () {
+            () if fills_room && size > last.small.max(all / 4) => Blame::Own(size),
+            () if (fills_room || cause.is_some()) && size > last.negligible => Blame::Cause(size),
+            () => Blame::Crowded,
         }
     }
 
@@ -154,31 +183,37 @@ impl Ledger {
     }
 
     fn cause_among(&self, counts: impl Fn(AttemptId, &History) -> bool) -> Option<AttemptId> {
-        let negligible = self.last()?.negligible;
-        let growing = self.jobs.iter().filter(|(attempt, it)| {
-            counts(**attempt, it) && it.growth() > it.outside_growth().max(negligible)
-        });
-        growing.max_by_key(|(_, it)| it.growth()).map(|(attempt, _)| *attempt)
+        let growing =
+            self.jobs.iter().filter(|(attempt, it)| counts(**attempt, it) && self.is_growing(it));
+        let start = growing.clone().map(|(_, it)| it.before.at).max()?;
+        growing.max_by_key(|(_, it)| (it.growth_since(start), it.growth())).map(|it| *it.0)
     }
-}
 
-impl Blame {
-    /// Lets the task run again without a retry, unless the shortage was its own.
-    pub fn apply(self, outcome: &mut Ending) {
-        outcome.blameless = !matches!(self, Blame::Own(_));
-        outcome.lacks_room = self == Blame::Crowded;
+    fn is_growing(&self, job: &History) -> bool {
+        self.last().is_some_and(|it| job.growth() > job.outside_growth().max(it.negligible))
     }
 }
 
 impl History {
     fn new(at: BootTime, previous: &Sample, attempt: AttemptId) -> History {
         let (held, outside) = (previous.held.get(&attempt).copied().unwrap_or(0), previous.outside);
-        let (before, window) = (Point { at, held, peak: held, outside }, VecDeque::new());
-        History { first_seen: at, last_seen: at, room: previous.free, before, window, outside }
+        History {
+            first_seen: at,
+            last_seen: at,
+            room: previous.free,
+            before: Point { at: previous.at, held, peak: held, outside },
+            window: VecDeque::new(),
+            peaks: vec![(previous.at, held)],
+            first_outside: outside,
+            outside,
+        }
     }
 
     fn add(&mut self, Sample { at, free, outside, .. }: &Sample, held: u64) {
         let (life, peak) = (at.since(self.first_seen).0, held.max(self.latest().peak));
+        if peak > self.latest().peak {
+            self.add_peak(*at, peak);
+        }
         (self.last_seen, self.room) = (*at, self.room.max(free + held));
         match self.window.back_mut().filter(|it| at.since(it.at).0 < life / POINTS_PER_LIFE) {
             Some(point) => (point.held, point.peak) = (point.held.max(held), peak),
@@ -188,6 +223,20 @@ impl History {
             self.before = *old;
             self.window.pop_front();
         }
+    }
+
+    fn add_peak(&mut self, at: BootTime, peak: u64) {
+        self.peaks.push((at, peak));
+        let is_dense =
+            |it: &[(BootTime, u64)]| it[2].0.since(it[0].0).0 < at.since(it[2].0).0 / PEAKS_PER_AGE;
+        while let Some(index) = self.peaks.windows(3).position(is_dense) {
+            self.peaks.remove(index + 1);
+        }
+    }
+
+    fn growth_since(&self, start: BootTime) -> u64 {
+        let earlier = self.peaks.iter().rfind(|(at, _)| *at <= start).unwrap_or(&self.peaks[0]);
+        self.latest().peak - earlier.1
     }
 
     fn latest(&self) -> Point {

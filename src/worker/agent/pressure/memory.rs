@@ -4,9 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use super::ledger::{Blame, Ledger, Sample, Verdict};
+use super::ledger::{Blame, Ledger, Sample};
+use super::verdict::Verdict;
 use crate::system::{cgroup::reserved_memory, clock::BootTime, space::Resource};
-use drigs_core::model::{AttemptId, Bytes, Collect as _};
+use drigs_core::model::{AttemptId, Bytes, Collect as _, Room};
 use drigs_core::scheduler::MeasuredMemory;
 
 #[derive(Default)]
@@ -155,22 +156,33 @@ impl Memory {
         let outside = self.ledger.outside(attempt);
         let others = self.jobs.iter().filter(|(id, it)| **id != attempt && it.held > outside);
         let of_outside = format!("processes outside DRIGS held {}{}", show(outside), self.outsider);
+        let verdict = |text| {
+            Verdict::new(blame, text, |amount| Room { memory: Bytes(amount), ..Room::default() })
+        };
         let holder = match (blame, others.max_by_key(|(_, it)| it.held)) {
             (Blame::Own(size), _) => {
                 let size = show(size);
                 let text = format!(
                     "the machine's memory ran out when this job held {size} that it had not requested; use less, or request what it needs with --mem"
                 );
-                return (blame, text);
+                return verdict(text);
             }
             // Any job that starts on a full machine grows.
             (Blame::Job(other, size), _) if size < outside => {
                 format!("{} and {of_outside}", of_job(other, size))
             }
             (Blame::Job(other, size), _) => of_job(other, size),
-            (Blame::Crowded, Some((other, job))) => of_job(*other, job.held),
-            (Blame::Crowded, None) | (Blame::Outside, _) => of_outside,
+            (Blame::Crowded | Blame::Cause(_), Some((other, job))) => of_job(*other, job.held),
+            (Blame::Crowded | Blame::Cause(_), None) | (Blame::Outside, _) => of_outside,
         };
-        (blame, format!("the machine's memory ran out while {holder}; this uses no retry"))
+        verdict(match blame {
+            Blame::Cause(size) => format!(
+                "the machine's memory ran out when this job had grown to {} that it had not requested, while {holder}",
+                show(size)
+            ),
+            Blame::Own(_) | Blame::Job(..) | Blame::Outside | Blame::Crowded => {
+                format!("the machine's memory ran out while {holder}; this uses no retry")
+            }
+        })
     }
 }

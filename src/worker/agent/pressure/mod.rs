@@ -3,6 +3,7 @@
 //! As a file system fills up, the worker warns, evicts caches, holds back the jobs that need it, and then stops the cause. Measuring
 //! and deleting files can take minutes, so each has a thread, and memory has a third.
 
+mod causes;
 mod job;
 mod ledger;
 mod limit;
@@ -12,6 +13,7 @@ mod owners;
 mod places;
 mod sampler;
 mod survey;
+mod verdict;
 mod watch;
 
 use std::{
@@ -28,14 +30,16 @@ use tokio::{
     time::timeout,
 };
 
-use self::ledger::{Blame, Verdict};
-use self::monitor::{Failure, Monitor, Request, Status};
-use self::{memory::Memory, places::Place, sampler::Sampler};
+use self::monitor::{End, Monitor, Request, Status};
+use self::{ledger::Blame, memory::Memory, places::Place, sampler::Sampler, verdict::Verdict};
 use super::{attempts::Attempts, config::Config};
 use crate::data::attempt_dir::{DataDir, Exit, OOM_BY_OTHERS, outcome_now};
+use crate::data::room;
+use crate::system::space::Resource;
 use crate::system::{account::Account, clock::BootTime, gpu::GpuSnapshot, machine, space::Space};
 use drigs_core::model::{
-    Assignment, AttemptId, Bytes, Collect as _, EndReason, Ending, Gpu, HostPaths, JobSpec, Problem,
+    Assignment, AttemptId, Bytes, Collect as _, EndReason, Ending, Gpu, HostPaths, JobSpec,
+    Problem, Room, UserName,
 };
 use drigs_core::scheduler::MeasuredMemory;
 
@@ -43,6 +47,7 @@ use drigs_core::scheduler::MeasuredMemory;
 pub struct Pressure {
     /// The memory on offer, if the cluster has protection.
     offer: Option<Bytes>,
+    dir: DataDir,
     watched: Vec<Place>,
     requests: mpsc::Sender<Request>,
     status: sync::watch::Receiver<Status>,
@@ -83,7 +88,7 @@ impl Pressure {
         let (publish, measured) = sync::watch::channel(MeasuredMemory::default());
         let (stop, memory_stops) = sync::mpsc::channel(1);
         let sampler = Sampler {
-            dir,
+            dir: dir.clone(),
             has_limits: config.limits,
             memory: memory.clone(),
             measured: publish,
@@ -93,6 +98,7 @@ impl Pressure {
         let (offer, verdicts, judged) = Default::default();
         Ok(Pressure {
             offer,
+            dir,
             watched,
             requests,
             status,
@@ -119,9 +125,44 @@ impl Pressure {
         self.memory.lock().measured()
     }
 
-    /// Says why a job cannot start, if a file system that all jobs need is low.
-    pub fn low_disk(&self, spec: &JobSpec) -> Option<String> {
-        Some(self.status.borrow().problem.as_ref().filter(|_| !is_cleanup(spec))?.cause.clone())
+    /// Returns the value of [`Report::full_for`](drigs_client::rpc::session::Report::full_for).
+    pub fn full_for(&self) -> Vec<(UserName, String)> {
+        self.status.borrow().full_for.clone().into_iter().collect()
+    }
+
+    /// Says why a job cannot start, if a file system that all jobs need is low, or is full for the job's user.
+    pub fn low_disk(&self, Assignment { spec, user, .. }: &Assignment) -> Option<String> {
+        let status = self.status.borrow();
+        let for_all = status.problem.as_ref().map(|it| &it.cause);
+        for_all
+            .or_else(|| status.full_for.get(user.as_ref()?))
+            .filter(|_| !is_cleanup(spec))
+            .cloned()
+    }
+
+    /// Says why a task cannot start, if the worker lacks the [room](Ending::needed_room) that it needs. If deleting caches can help,
+    /// starts that for the task's next try.
+    pub fn missing_room(&self, assignment: &Assignment) -> Option<(Box<Room>, String)> {
+        let room = assignment.needed_room.clone()?;
+        let (needed, resource) = (verdict::amount(&room), verdict::resource(&room));
+        let free = if room.is_memory() {
+            let free = self.memory.lock().last().map_or(0, |it| it.free);
+            free.saturating_sub(assignment.slice.memory.0)
+        } else {
+            let place = self.watched.iter().find(|it| it.path == std::path::Path::new(&room.path));
+            let space = Space::of(place.map_or(self.dir.root(), |it| &it.path)).ok()?;
+            let (free, dir) = (resource.of(space.free), self.dir.clone());
+            if free < needed && resource == Resource::Bytes && place.is_none_or(|it| it.has_data) {
+                drigs_client::spawn_blocking(move || room::for_attempt(&dir, needed - free, 0));
+            }
+            free
+        };
+        let why = format!(
+            "after the shortage that it caused, the job needs a worker with {}, and this one has {}",
+            verdict::describe(&room),
+            resource.show(free)
+        );
+        (free < needed).then_some((room, why))
     }
 
     /// Says why a job cannot start, if the leader placed it before it knew of the memory in use outside DRIGS.
@@ -174,51 +215,55 @@ impl Pressure {
         {
             return None;
         }
-        let (mut blame, text) = memory.on_kill(attempt, exit.max_rss_bytes.saturating_sub(request));
-        if exit.oom_by_others && blame == Blame::Crowded {
-            blame = Blame::Outside;
+        let mut verdict = memory.on_kill(attempt, exit.max_rss_bytes.saturating_sub(request));
+        if exit.oom_by_others && verdict.blame == Blame::Crowded {
+            verdict.blame = Blame::Outside;
         }
-        self.verdicts.insert(attempt, (EndReason::OutOfMemoryHost, (blame, text.clone())));
+        let text = verdict.text.clone();
+        self.verdicts.insert(attempt, (EndReason::OutOfMemoryHost, verdict));
         Some(text)
     }
 
-    /// Adds to an outcome who caused the shortage that ended the job. Holds back a failure that a full disk may have caused.
+    /// Adds to an outcome who caused the shortage that ended the job. Holds the outcome back while a low disk is surveyed, because the
+    /// attempt may have filled that disk, or failed because of it.
     pub fn judge(
         &mut self,
         attempt: AttemptId,
-        spec: Option<&JobSpec>,
+        assignment: Option<&Assignment>,
         mut outcome: Ending,
     ) -> Option<Ending> {
-        if let Some((_, (blame, text))) =
+        let promised = assignment.and_then(|it| it.needed_room.clone());
+        if let Some((_, verdict)) =
             self.verdicts.remove(&attempt).filter(|it| it.0 == outcome.reason)
         {
-            blame.apply(&mut outcome);
             match &mut outcome.message {
-                Some(message) if message.contains(&text) => {}
+                Some(message) if message.contains(&verdict.text) => {}
                 Some(message) if message.contains(OOM_BY_OTHERS) => {
-                    *message = message.replace(OOM_BY_OTHERS, &text)
+                    *message = message.replace(OOM_BY_OTHERS, &verdict.text)
                 }
-                Some(_) | None => outcome.append_message(&text),
+                Some(_) | None => outcome.append_message(&verdict.text),
             }
+            verdict.apply(&mut outcome, promised.as_deref());
         }
         let has_failed =
             matches!(outcome.reason, EndReason::Exit | EndReason::Signal | EndReason::StartFailed);
-        let is_low = |place: &Place| Space::of(&place.path).is_ok_and(Space::is_low);
+        let is_low = |place: &Place| {
+            (has_failed || place.has_data) && Space::of(&place.path).is_ok_and(Space::is_low)
+        };
         if self.offer.is_none()
-            || !has_failed
-            || spec.is_some_and(is_cleanup)
-            || !(self.status.borrow().was_full || self.watched.iter().any(is_low))
+            || assignment.is_some_and(|it| is_cleanup(&it.spec))
+            || !(has_failed && self.status.borrow().was_full || self.watched.iter().any(is_low))
         {
             return Some(outcome);
         }
         let (reply, verdict) = oneshot::channel();
-        let _ = self.requests.send(Request::Judge(Failure { attempt, reply }));
+        let _ = self.requests.send(Request::Judge(End { attempt, has_failed, reply }));
         let judged = async move {
-            if let Ok(Ok((blame, text))) = timeout(JUDGE_TIMEOUT, verdict).await {
-                blame.apply(&mut outcome);
-                outcome.append_message(&text);
+            if let Ok(Ok(verdict)) = timeout(JUDGE_TIMEOUT, verdict).await {
+                outcome.append_message(&verdict.text);
+                verdict.apply(&mut outcome, promised.as_deref());
                 if outcome.blameless {
-                    outcome.reason = EndReason::NodeLost;
+                    outcome.reason = EndReason::DiskFull;
                 }
             }
             Event::Judged(attempt, outcome)
@@ -237,8 +282,8 @@ impl Pressure {
             Some(event) = self.judged.next() => return event,
             else => std::future::pending().await,
         };
-        let (reason, (_, text)) = self.verdicts.entry(attempt).or_insert((reason, verdict));
-        Event::Stop(attempt, *reason, text.clone())
+        let (reason, verdict) = self.verdicts.entry(attempt).or_insert((reason, verdict));
+        Event::Stop(attempt, *reason, verdict.text.clone())
     }
 }
 

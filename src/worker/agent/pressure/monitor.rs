@@ -15,24 +15,22 @@ use rustix::fs::{FallocateFlags, fallocate};
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{info, warn};
 
-use super::{
-    ledger::{Blame, Verdict},
-    places::Place,
-    watch::Watch,
-};
+use super::{causes::Shortage, ledger::Blame, places::Place, verdict::Verdict, watch::Watch};
 use crate::agent::{config::Config, staging};
 use crate::data::{attempt_dir::DataDir, room};
 use crate::system::space::{Resource, Space};
-use drigs_core::model::{AttemptId, Collect as _, JobSpec, Problem, ProblemKind};
+use drigs_core::model::{AttemptId, Collect as _, JobSpec, Problem, ProblemKind, UserName};
 
 pub enum Request {
     Enable(bool),
-    /// There is no reply unless the attempt has used a full file system.
-    Judge(Failure),
+    /// Surveys the low file systems. There is no reply unless the attempt has failed, and has used a full one.
+    Judge(End),
 }
 
-pub struct Failure {
+/// An attempt that has ended, and is not archived yet.
+pub struct End {
     pub attempt: AttemptId,
+    pub has_failed: bool,
     pub reply: oneshot::Sender<Verdict>,
 }
 
@@ -43,6 +41,8 @@ pub struct Status {
     pub warning: Option<Problem>,
     /// Describes each [optional](Place::is_optional) file system that is low, by device.
     pub low_homes: BTreeMap<u64, String>,
+    /// The users who can start no job, each with the reason.
+    pub full_for: BTreeMap<UserName, String>,
     /// Whether a job has recently used a full file system.
     pub was_full: bool,
 }
@@ -60,9 +60,9 @@ pub struct Monitor {
 
 /// [Makes room](room) while the disk of the data directory is nearly full.
 ///
-/// A handle to the eviction thread, which ends when this is dropped. A request says whether no job is filling the disk. An urgent one
-/// also has a channel, which the thread closes when it has finished.
-struct Evictor(Sender<(bool, Option<Sender<()>>)>);
+/// A handle to the eviction thread, which ends when this is dropped. A request has the shortages that can cost output files. An urgent
+/// one also has a channel, which the thread closes when it has finished.
+struct Evictor(Sender<(Vec<Shortage>, Option<Sender<()>>)>);
 
 const INTERVAL: Duration = Duration::from_millis(250);
 /// A failure is judged in this many checks, because an eviction can hide for a moment that a job is filling the disk.
@@ -91,46 +91,48 @@ impl Monitor {
     }
 
     pub fn run(mut self, requests: &Receiver<Request>) {
-        let (mut is_enabled, mut failures) = (false, Vec::new());
+        let (mut is_enabled, mut ends) = (false, Vec::new());
         loop {
             match requests.recv_timeout(INTERVAL) {
                 Err(RecvTimeoutError::Disconnected) => return,
                 Ok(Request::Enable(wanted)) => is_enabled = wanted,
-                Ok(Request::Judge(failure)) => failures.push((failure, JUDGE_CHECKS)),
+                Ok(Request::Judge(end)) => ends.push((end, JUDGE_CHECKS)),
                 Err(RecvTimeoutError::Timeout) => {}
             }
             match is_enabled {
-                true => self.check(failures.iter().any(|(_, checks)| *checks == JUDGE_CHECKS)),
+                true => self.check(ends.iter().any(|(_, checks)| *checks == JUDGE_CHECKS)),
                 false => self.publish(Status::default()),
             }
-            for (failure, checks) in std::mem::take(&mut failures) {
-                match self.verdict_on(failure.attempt) {
-                    Some(verdict) => _ = failure.reply.send(verdict),
-                    None if checks > 1 => failures.push((failure, checks - 1)),
+            for (end, checks) in std::mem::take(&mut ends).into_iter().filter(|it| it.0.has_failed)
+            {
+                match self.verdict_on(end.attempt) {
+                    Some(verdict) => _ = end.reply.send(verdict),
+                    None if checks > 1 => ends.push((end, checks - 1)),
                     None => {}
                 }
             }
         }
     }
 
-    fn check(&mut self, has_failed: bool) {
+    fn check(&mut self, has_ended: bool) {
         self.watches.iter_mut().for_each(Watch::measure);
         self.publish(self.current());
         // The survey goes first, because the eviction may delete what shows who has filled the disk.
         let victims =
-            Vec::from_iter(self.watches.iter_mut().map(|it| it.survey(&self.dir, has_failed)));
+            Vec::from_iter(self.watches.iter_mut().map(|it| it.survey(&self.dir, has_ended)));
         self.publish(self.current());
         let has_victim = victims.iter().any(Option::is_some);
         let Ok(space) = Space::of(self.dir.root()) else { return };
-        if !space.shortfall().is_zero() {
-            let is_settled = self.watches.iter().all(Watch::is_settled);
-            self.evictor.request(is_settled && !has_victim, has_victim);
+        let shortages = self.watches.iter().filter(|_| !has_victim).filter_map(Watch::shortage);
+        let shortages = Vec::from_iter(shortages);
+        if !space.shortfall().is_zero() || !shortages.is_empty() {
+            self.evictor.request(shortages, has_victim);
         }
         for (watch, victim) in self.watches.iter_mut().zip(victims) {
             let Some(victim) = victim else { continue };
             watch.measure();
             if !watch.has_recovered() {
-                watch.stopped = Some(victim.0);
+                watch.stop(victim.0);
                 let _ = self.stop.blocking_send(victim);
             }
         }
@@ -173,6 +175,7 @@ impl Monitor {
             problem: for_all.first().map(|it| problem(ProblemKind::Disk, it)),
             warning: low.clone().chain(&others).next().map(|it| problem(ProblemKind::Space, it)),
             low_homes: low.map(|it| (it.place.device, it.describe())).into_map(),
+            full_for: self.watches.iter().flat_map(|it| it.full_for(&self.dir)).into_map(),
             was_full: self.watches.iter().any(Watch::was_full),
         }
     }
@@ -191,19 +194,26 @@ impl Monitor {
     /// A job that has filled one disk is not excused by another.
     fn verdict_on(&self, attempt: AttemptId) -> Option<Verdict> {
         let all = self.watches.iter().filter_map(|it| it.verdict_on(attempt));
-        all.max_by_key(|(blame, _)| matches!(blame, Blame::Own(_))).cloned()
+        all.max_by_key(|it| (it.is_own(), matches!(it.blame, Blame::Cause(_)))).cloned()
     }
 }
 
 impl Evictor {
     fn start(dir: DataDir) -> io::Result<Self> {
-        let ((requests, inbox), mut next) = (channel::<(_, Option<_>)>(), Instant::now());
+        let ((requests, inbox), mut next) =
+            (channel::<(Vec<Shortage>, Option<_>)>(), Instant::now());
         std::thread::Builder::new().name(String::from("disk-eviction")).spawn(move || {
-            for (is_settled, urgent) in inbox {
+            while let Ok(mut request) = inbox.recv() {
+                // Requests that have waited for a slow eviction are outdated.
+                while let Ok((shortages, urgent)) = inbox.try_recv() {
+                    request = (shortages, urgent.or(request.1));
+                }
+                let (shortages, urgent) = request;
                 let began = Instant::now();
                 if urgent.is_some() || began >= next {
                     staging::sweep_checkpoints(&dir);
-                    room::for_low_disk(&dir, room::limit_of(&dir, is_settled));
+                    room::for_low_disk(&dir);
+                    shortages.iter().for_each(|it| it.relieve(&dir));
                     next = Instant::now() + MIN_PAUSE + PAUSE_FACTOR * began.elapsed();
                 }
             }
@@ -212,9 +222,9 @@ impl Evictor {
     }
 
     /// An urgent request skips the pause between evictions, and waits for at most [`MAX_EVICTION_WAIT`].
-    fn request(&self, is_settled: bool, is_urgent: bool) {
+    fn request(&self, shortages: Vec<Shortage>, is_urgent: bool) {
         let (sender, finished) = channel();
-        let _ = self.0.send((is_settled, is_urgent.then_some(sender)));
+        let _ = self.0.send((shortages, is_urgent.then_some(sender)));
         let _ = finished.recv_timeout(MAX_EVICTION_WAIT);
     }
 }

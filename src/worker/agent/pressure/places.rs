@@ -24,6 +24,8 @@ pub struct Place {
     pub device: u64,
     /// Whether it only has homes, so that the jobs of other accounts do not need it.
     pub is_optional: bool,
+    /// Whether it has the data directory.
+    pub has_data: bool,
 }
 
 pub fn watched(data: &DataDir, run_as: &RunAs) -> Vec<Place> {
@@ -39,7 +41,9 @@ pub fn watched(data: &DataDir, run_as: &RunAs) -> Vec<Place> {
         let path = mounts.local(&path).or_else(|| {
             mounts.local(path.parent().filter(|_| path == Path::new(private_account::ROOT))?)
         })?;
-        Some(Place { device: path.metadata().ok()?.dev(), path, is_optional })
+        let device = path.metadata().ok()?.dev();
+        let has_data = data.root().metadata().is_ok_and(|it| it.dev() == device);
+        Some(Place { device, path, is_optional, has_data })
     });
     existing.filter(|it| seen.insert(it.device)).collect()
 }

@@ -7,10 +7,10 @@ use tokio::sync::{mpsc, watch};
 
 use super::{
     job::{Job, account_name},
-    ledger::Verdict,
     limit::{Limit, Machine},
     memory::{Memory, Use},
     places,
+    verdict::Verdict,
 };
 use crate::data::attempt_dir::DataDir;
 use crate::system::clock::{BootTime, thread_cpu_time};

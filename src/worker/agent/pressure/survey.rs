@@ -64,7 +64,12 @@ impl Surveyor {
         let mut files = self.open_files(jobs);
         let open = files.keys().map(|id| (id.0, *id)).into_map();
         let roots = self.roots(data, jobs, is_complete);
-        for (dir, attempt) in roots.values() {
+        let finished = data.finished().metadata().ok().filter(|it| it.dev() == self.device);
+        let finished = finished.map(|it| it.ino());
+        for (inode, (dir, attempt)) in &roots {
+            if Some(*inode) == finished {
+                continue;
+            }
             let (mut held, mut entries) = (BTreeMap::<u32, u64>::new(), 0);
             // What was measured before an error still counts.
             let _ = tree::walk(dir, &mut |parent, name, stat| {
@@ -88,7 +93,9 @@ impl Surveyor {
                 entries += 1;
                 match () {
                     () if entries >= MAX_ENTRIES => Next::Stop,
-                    () if roots.contains_key(&stat.st_ino) => Next::Skip,
+                    () if roots.contains_key(&stat.st_ino) || Some(stat.st_ino) == finished => {
+                        Next::Skip
+                    }
                     () => Next::Enter,
                 }
             });
@@ -97,6 +104,12 @@ impl Surveyor {
             }
             self.holdings
                 .extend(held.into_iter().map(|(uid, amount)| ((uid, dir.clone()), amount)));
+        }
+        // The archive measures each finished attempt only once.
+        if finished.is_some() && data.archive().list().is_ok() {
+            let sizes = data.archive().sizes().into_iter();
+            self.holdings
+                .extend(sizes.map(|(uid, it)| ((uid, data.finished()), self.resource.of(it))));
         }
         self.since = began;
         self.owners.update(&writers, &files, lost)
@@ -150,9 +163,8 @@ impl Surveyor {
             let stat = dir.metadata().ok().filter(|it| it.is_dir() && it.dev() == self.device)?;
             Some(roots.entry(stat.ino()).or_insert((dir, attempt)).0.clone())
         };
-        let finished = is_complete.then(|| places::attempts(data.finished())).into_iter().flatten();
         let mut own = BTreeSet::new();
-        for (dir, attempt) in places::attempts(data.attempts()).chain(finished) {
+        for (dir, attempt) in places::attempts(data.attempts()) {
             own.extend([dir.join(TMP_LINK), dir].iter().filter_map(|it| add(it, Some(attempt))));
         }
         let mut others = if is_complete { places::shared(data, &mounts) } else { Vec::new() };

@@ -180,8 +180,8 @@ fn the_kernel_kills_the_cause_and_a_bounded_job_that_fits_never_fails() {
             );
         }
         for job in (0..scenario.bounded).filter(|it| scenario.fits(*it, &samples)) {
-            let (blame, text) = memory.on_kill(id(job), 0);
-            assert!(!matches!(blame, Blame::Own(_)), "seed {seed}: job {job}: {text}");
+            let verdict = memory.on_kill(id(job), 0);
+            assert!(!verdict.is_own(), "seed {seed}: job {job}: {}", verdict.text);
         }
     }
 }
@@ -196,17 +196,52 @@ fn only_a_job_whose_end_helps_is_stopped() {
     check("alone", &[&[0], &[0, 1000]], Some((0, Blame::Own(1000 * G))));
     check("it still fits", &[&[0], &[0, 999]], None);
     check("a person fills the disk", &[&[0], &[0, 1], &[998, 2]], None);
-    check("the disk was nearly full", &[&[990], &[990, 10]], Some((0, Blame::Crowded)));
+    check("the disk was nearly full", &[&[990], &[990, 10]], Some((0, Blame::Cause(10 * G))));
     check(
         "a large job is idle",
         &[&[0], &[0, 700], &[0, 700, 300]],
         Some((1, Blame::Own(300 * G))),
     );
     check("it holds too little to matter", &[&[0], &[0, 999], &[0, 999, 1]], None);
-    check("it left little", &[&[0], &[0, 800], &[0, 800, 200]], Some((1, Blame::Crowded)));
+    check("it left little", &[&[0], &[0, 800], &[0, 800, 200]], Some((1, Blame::Cause(200 * G))));
     check("the worker has restarted", &[&[0, 1000]], None);
     let rotation: &[&[u64]] = &[&[850], &[850, 14, 60], &[850, 28, 110], &[850, 14, 121]];
     check("the next save would not fit", rotation, Some((1, Blame::Own(121 * G))));
+}
+
+/// The promise: of two jobs that grow steadily, the clearly faster one is the cause, whatever their ages and sizes.
+#[test]
+fn jobs_are_compared_over_the_same_period() {
+    for seed in 0..SEEDS {
+        let (rng, mut ledger) = (&mut StdRng::seed_from_u64(seed), Ledger::default());
+        let (end, fast) = (rng.random_range(200..2000), rng.random_range(0..2));
+        let starts = [1, end - rng.random_range(8..100)];
+        let slow = rng.random_range(G / 20..G / 10);
+        let rates =
+            [0, 1].map(|job| if job == fast { slow * rng.random_range(2..5) } else { slow });
+        for second in 0..=end {
+            let held =
+                |job: usize| Some((id(job), rates[job] * u64::checked_sub(second, starts[job])?));
+            ledger.record(sample(second, 0, (0..2).filter_map(held).collect()));
+        }
+        assert_eq!(ledger.cause(), Some(id(fast)), "seed {seed}");
+    }
+}
+
+#[test]
+fn only_a_job_that_outgrew_the_use_outside_has_filled_the_disk() {
+    let has_filled = |rows: &[&[u64]], is_same_user: bool| {
+        let ledger = ledger(rows);
+        [0, 1].map(|job| ledger.has_filled(id(job), |_| is_same_user))
+    };
+    let two: &[&[u64]] = &[&[900], &[900, 60, 39]];
+    assert_eq!([has_filled(two, false), has_filled(two, true)], [[true, false], [true, true]]);
+    let idle: &[&[u64]] = &[&[0], &[0, 700], &[0, 700, 1], &[0, 700, 1], &[0, 700, 300]];
+    assert_eq!(has_filled(idle, true), [false, true]);
+    // A download has ended long before the job's second save.
+    let before: [&[u64]; 2] = [&[0], &[0, 200]];
+    let rows = [&before[..], &[&[770, 200][..]; 20], &[&[770, 230]]].concat();
+    assert_eq!((ledger(&rows).cause(), has_filled(&rows, true)), (Some(id(0)), [false; 2]));
 }
 
 #[test]

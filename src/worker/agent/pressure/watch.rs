@@ -6,15 +6,17 @@ use std::{
 };
 
 use super::{
+    causes::Shortage,
     job::{Job, account_name},
-    ledger::{Blame, Ledger, Sample, Verdict},
+    ledger::{Blame, Ledger, Sample},
     places::{self, Place},
     survey::Surveyor,
+    verdict::Verdict,
 };
 use crate::data::attempt_dir::DataDir;
 use crate::system::clock::BootTime;
 use crate::system::space::{Resource, Space};
-use drigs_core::model::AttemptId;
+use drigs_core::model::{AttemptId, Bytes, Room, Sort as _, UserName};
 
 pub struct Watch {
     pub place: Place,
@@ -30,7 +32,16 @@ pub struct Watch {
     /// The verdicts on the jobs that used the file system while it was full.
     verdicts: BTreeMap<AttemptId, (Instant, Verdict)>,
     /// No other job is stopped before this one has ended.
-    pub stopped: Option<AttemptId>,
+    stopped: Option<AttemptId>,
+    /// The attempts that have filled the disk of the data directory, and so can lose output files. A restart forgets them.
+    causes: BTreeMap<AttemptId, Cause>,
+}
+
+struct Cause {
+    /// The use outside DRIGS at that time.
+    outside: u64,
+    /// Whether the attempt has ended or was stopped. Until then, it is forgiven when the disk recovers.
+    is_final: bool,
 }
 
 /// How long a job can take to exit after a failed write.
@@ -38,6 +49,12 @@ const EXCUSED_FOR: Duration = Duration::from_secs(60);
 /// Longer than a stopped job takes to end.
 const SETTLING_TIME: Duration = Duration::from_secs(6);
 const CHEAP_SURVEY: Duration = Duration::from_millis(100);
+/// Added to the use outside DRIGS, of which only changes count. With reflinks or compression, the attempts can add up to more than
+/// the file system holds.
+const OUTSIDE_OFFSET: u64 = 1 << 62;
+/// The minimum divided by this is freed beyond a shortage. Once the use outside DRIGS has taken that, the causes lose no more files.
+const MARGIN_DIVISOR: u64 = 8;
+const MAX_NAMED_JOBS: usize = 3;
 
 impl Watch {
     pub fn new(place: Place, resource: Resource) -> Watch {
@@ -52,6 +69,7 @@ impl Watch {
             unsettled_at: Instant::now(),
             verdicts: BTreeMap::new(),
             stopped: None,
+            causes: BTreeMap::new(),
         }
     }
 
@@ -60,13 +78,14 @@ impl Watch {
         self.verdicts.retain(|_, (at, _)| at.elapsed() <= EXCUSED_FOR);
         if !self.is_low() {
             self.unsettled_at = Instant::now();
+            self.causes.retain(|_, it| it.is_final);
         }
     }
 
-    /// Surveys the file system if that is due, or if a job `has_failed`. Returns the attempt to stop.
-    pub fn survey(&mut self, data: &DataDir, has_failed: bool) -> Option<(AttemptId, Verdict)> {
+    /// Surveys the file system if that is due, or if a job `has_ended` on a low disk. Returns the attempt to stop.
+    pub fn survey(&mut self, data: &DataDir, has_ended: bool) -> Option<(AttemptId, Verdict)> {
         let (began, minimum) = (Instant::now(), self.minimum());
-        if minimum == 0 || !(self.is_due() || has_failed && self.is_low()) {
+        if minimum == 0 || !(self.is_due() || has_ended && self.is_low()) {
             return None;
         }
         let attempts = places::attempts(data.attempts());
@@ -77,7 +96,9 @@ impl Watch {
         // What a job has written meanwhile counts as outside use now, and as its growth in the next survey.
         self.measure();
         let free = self.free();
-        let outside = self.resource.of(self.space.used).saturating_sub(held.values().sum());
+        let of_attempts = held.values().sum::<u64>() + self.archived(data, &held);
+        let outside =
+            (OUTSIDE_OFFSET + self.resource.of(self.space.used)).saturating_sub(of_attempts);
         let (negligible, small) = (minimum / 16, self.resource.of(self.space.warning()));
         self.ledger.record(Sample { at: BootTime::now(), free, outside, held, negligible, small });
         self.holders = self.surveyor.holders(self.resource.of(self.space.used), negligible);
@@ -85,10 +106,12 @@ impl Watch {
         if lost > negligible && self.ledger.cause().is_some() {
             self.unsettled_at = Instant::now();
         }
+        if self.place.has_data {
+            self.update_causes(data, &jobs);
+        }
         for job in jobs.iter().filter(|_| free.min(free_before) < minimum / 2) {
             let attempt = job.launch.attempt;
-            if self.is_used_by(job) && !matches!(self.verdict_on(attempt), Some((Blame::Own(_), _)))
-            {
+            if self.is_used_by(job) && !self.verdict_on(attempt).is_some_and(Verdict::is_own) {
                 self.verdicts.insert(attempt, (Instant::now(), self.judge(attempt, &jobs)));
             }
         }
@@ -96,6 +119,49 @@ impl Watch {
         let victim = self.ledger.victim(minimum)?;
         (runs(victim) && !self.stopped.is_some_and(runs))
             .then(|| (victim, self.judge(victim, &jobs)))
+    }
+
+    /// Records that the worker stops `attempt`.
+    pub fn stop(&mut self, attempt: AttemptId) {
+        self.stopped = Some(attempt);
+        if self.place.has_data && self.ledger.has_filled(attempt, |_| false) {
+            self.causes.insert(attempt, Cause { outside: self.outside(), is_final: true });
+        }
+    }
+
+    /// Returns what the attempts that have filled the disk must free, unless a job is still filling it.
+    pub fn shortage(&self) -> Option<Shortage> {
+        let (resource, minimum) = (self.resource, self.minimum());
+        let needed = minimum.max(self.ledger.room_for_saves(minimum, self.stopped));
+        let margin = minimum / MARGIN_DIVISOR;
+        // What was written since the last survey may be outside use.
+        let is_known = self.ledger.last().is_some_and(|it| it.free <= self.free() + margin / 2);
+        (self.free() < needed && is_known && self.is_settled() && !self.causes.is_empty()).then(
+            || Shortage { resource, causes: self.causes.keys().copied().collect(), needed, margin },
+        )
+    }
+
+    /// Returns the users whose output files take more than a filling disk has free, each with what to do about it.
+    pub fn full_for(&self, data: &DataDir) -> Vec<(UserName, String)> {
+        if !self.place.has_data || !self.is_filling() {
+            return Vec::new();
+        }
+        let describe = |(user, jobs): (UserName, BTreeMap<_, _>)| {
+            let mut jobs =
+                Vec::from_iter(jobs.into_iter().map(|(id, it)| (id, self.resource.of(it))));
+            let total = Some(jobs.iter().map(|it| it.1).sum()).filter(|it| *it > self.free())?;
+            jobs.order_by_key(|it| std::cmp::Reverse(it.1));
+            let largest = jobs.iter().take(MAX_NAMED_JOBS);
+            let largest =
+                largest.map(|(id, size)| format!("job {id} has {}", self.resource.show(*size)));
+            let text = format!(
+                "the output files of {user} take {}, more than is free on the disk ({}); fetch them with `drigs cp JOB: DIR`, and delete them with `drigs storage delete JOB`",
+                self.resource.show(total),
+                Vec::from_iter(largest).join(", ")
+            );
+            Some((user, text))
+        };
+        data.archive().held().into_iter().filter_map(describe).collect()
     }
 
     /// Whether a useful amount has been freed since the last survey.
@@ -153,6 +219,46 @@ impl Watch {
         at.elapsed() >= pause
     }
 
+    /// Returns what the finished attempts take, besides what `held` has of those that were archived during the survey.
+    fn archived(&self, data: &DataDir, held: &BTreeMap<AttemptId, u64>) -> u64 {
+        if !self.place.has_data {
+            return 0;
+        }
+        let total: u64 = data.archive().sizes().into_values().map(|it| self.resource.of(it)).sum();
+        let twice =
+            held.iter().map(|(id, it)| self.resource.of(data.archive().size_of(*id)).min(*it));
+        total.saturating_sub(twice.sum())
+    }
+
+    /// An attempt counts only if its user holds more than is free, and half of the minimum. A smaller one has merely written last.
+    fn update_causes(&mut self, data: &DataDir, jobs: &[Job]) {
+        let (outside, margin) = (self.outside(), self.minimum() / MARGIN_DIVISOR);
+        self.causes.retain(|id, it| outside <= it.outside + margin && data.find(*id).is_some());
+        if !self.is_low() {
+            return;
+        }
+        let (kept, least) = (data.archive().held(), self.free().max(self.minimum() / 2));
+        for job in jobs {
+            let own = jobs.iter().filter(|it| it.user() == job.user()).map(|it| it.launch.attempt);
+            let kept = job.user().and_then(|it| kept.get(&UserName::from(it)));
+            let kept = kept.into_iter().flatten().map(|(_, it)| self.resource.of(*it));
+            let total: u64 = own.clone().map(|it| self.ledger.size(it)).chain(kept).sum();
+            let attempt = job.launch.attempt;
+            if total > least
+                && self.ledger.has_filled(attempt, |other| own.clone().any(|it| it == other))
+            {
+                self.causes.entry(attempt).or_insert(Cause { outside, is_final: false });
+            }
+            if let Some(cause) = self.causes.get_mut(&attempt) {
+                cause.is_final |= job.ended_at.is_some();
+            }
+        }
+    }
+
+    fn outside(&self) -> u64 {
+        self.ledger.last().map_or(0, |it| it.outside)
+    }
+
     fn is_used_by(&self, Job { launch, .. }: &Job) -> bool {
         let dirs = launch.env.get("HOME").into_iter().chain(&launch.preferred_dir);
         !self.place.is_optional
@@ -173,13 +279,21 @@ impl Watch {
                 let (job, owner, size) = (other.task.job, owner.unwrap_or_default(), show(size));
                 format!("job {job}{owner} had filled it with {size}; this uses no retry")
             }
+            Blame::Cause(size) => {
+                format!("this job was its fastest writer, with {}{}", show(size), self.holders)
+            }
             Blame::Outside | Blame::Crowded => {
                 let size = show(self.ledger.size(attempt));
                 format!("this job held only {size} of it{}; this uses no retry", self.holders)
             }
         };
         let (path, free) = (self.place.path.display(), show(self.free()));
-        (blame, format!("the disk of {path} had {free} free, and {reason}"))
+        let room = Room { path: path.to_string(), ..Room::default() };
+        let text = format!("the disk of {path} had {free} free, and {reason}");
+        Verdict::new(blame, text, |amount| match self.resource {
+            Resource::Bytes => Room { disk: Bytes(amount), ..room },
+            Resource::Inodes => Room { inodes: amount, ..room },
+        })
     }
 
     fn free(&self) -> u64 {

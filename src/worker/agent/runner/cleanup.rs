@@ -5,15 +5,17 @@ use std::{collections::BTreeMap, sync::Arc};
 use tokio::task::JoinHandle;
 use tracing::warn;
 
-use crate::agent::{cgroups::Groups, driver::project, staging, supervisor, sweep};
-use crate::data::attempt_dir::{self, DataDir, Loss, Retention, remove_tmp, remove_tree};
+use crate::agent::{cgroups::Groups, config::Config, driver::project, staging, supervisor, sweep};
+use crate::data::attempt_dir::{self, DataDir, Loss, remove_tmp, remove_tree};
 use crate::data::{cache, room, settings::setup};
 use crate::system::clock::BootTime;
 use drigs_client::spawn_blocking;
-use drigs_core::model::{Assignment, AttemptId, IndexSet, Millis};
+use drigs_core::model::{Assignment, AttemptId, IndexSet, Millis, Settings};
 
 #[derive(Default)]
 pub struct Cleaner {
+    /// The cluster's retention period, if its controllers have sent it.
+    pub retention_period: Option<Millis>,
     sweeper: Option<JoinHandle<()>>,
     pruned_at: Option<BootTime>,
     trimmer: Option<JoinHandle<()>>,
@@ -21,7 +23,7 @@ pub struct Cleaner {
     leak_since: Option<BootTime>,
     /// Ids of the jobs whose directories must be deleted.
     deleted_jobs: IndexSet,
-    /// The attempts whose only copy was deleted, each with the number of heartbeats that have listed it.
+    /// The attempts whose output files were deleted, each with the number of heartbeats that have listed it.
     deletions: BTreeMap<(Loss, AttemptId), u32>,
 }
 
@@ -36,12 +38,17 @@ pub const PRUNE_INTERVAL: Millis = Millis::from_secs(60);
 const URGENT_PERIOD: Millis = Millis::from_secs(20);
 
 impl Cleaner {
-    pub fn prune(&mut self, dir: &DataDir, groups: &Arc<Groups>, retention: Retention) {
+    pub fn prune(&mut self, dir: &DataDir, groups: &Arc<Groups>, config: &Config) {
+        let output_age = config.output_age.or(self.retention_period);
+        let output_age = output_age.unwrap_or(Settings::default().retention).to_duration();
+        let retention = config.retention;
         let (data_dir, now) = (dir.clone(), BootTime::now());
         let elapsed =
             now.since(self.pruned_at.replace(now).unwrap_or(now)).min(PRUNE_INTERVAL).to_duration();
         spawn_blocking(move || {
-            if let Err(error) = attempt_dir::age_and_prune(&data_dir, &retention, elapsed) {
+            if let Err(error) =
+                attempt_dir::age_and_prune(&data_dir, &retention, output_age, elapsed)
+            {
                 warn!(%error, "cannot remove expired job output");
             }
         });
@@ -75,7 +82,9 @@ impl Cleaner {
             *heartbeats += 1;
             (*heartbeats > REPORTED_HEARTBEATS).then(|| loss.forget(dir, *attempt)).is_none()
         });
-        let recorded = |loss: Loss| loss.recorded(dir).map(move |attempt| (loss, attempt));
+        let recorded = |loss: Loss| {
+            loss.recorded(dir).take(2 * MAX_DELETIONS).map(move |attempt| (loss, attempt))
+        };
         for deletion in recorded(Loss::Evicted).chain(recorded(Loss::Expired)) {
             if self.deletions.len() < MAX_DELETIONS {
                 self.deletions.entry(deletion).or_default();
@@ -141,6 +150,10 @@ pub async fn archive(
             let _ = [setup::ENV_DIR, setup::CHANGES_DIR, staging::CAPTURED_ARTIFACTS]
                 .map(|it| remove_tree(&path.join(it)));
             let _ = attempt.is_preparation().then(|| remove_tree(&path));
+            // Output files count against their user at once.
+            if path.join(attempt_dir::FILES).exists() {
+                dir.archive().measure(&path);
+            }
         }
     });
 }

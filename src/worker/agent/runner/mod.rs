@@ -198,6 +198,7 @@ impl Runner {
         self.removals.update(welcome, self.config.ways.tls());
         self.gpus.follow(&welcome.gpus, welcome.maintenance);
         self.attempts.needs_report = true;
+        self.cleaner.retention_period = welcome.retention;
         self.transfers.room.enable(welcome.protection);
         self.builder.set_cluster(&welcome.cluster_id, welcome.protection).await;
         self.pressure.enable(welcome.protection.then(|| self.builder.memory()));
@@ -264,6 +265,7 @@ impl Runner {
             progress: self.attempts.progress(),
             deleted: self.cleaner.deletions(Loss::Evicted),
             expired: self.cleaner.deletions(Loss::Expired),
+            full_for: self.pressure.full_for(),
             outside_memory: memory.outside,
             excess_memory: memory.excess.into_iter().collect(),
             problems: problems.chain(self.gpus.problems()).collect(),
@@ -349,7 +351,7 @@ impl Runner {
     pub fn prune(&mut self) {
         self.transfers.prune();
         self.peers.prune(|it| self.attempts.assignment(it).is_some());
-        self.cleaner.prune(self.supervisor.dir(), &self.builder.groups, self.config.retention);
+        self.cleaner.prune(self.supervisor.dir(), &self.builder.groups, &self.config);
         let assigned = self.attempts.assigned().cloned().collect();
         self.cleaner.trim_caches(self.supervisor.dir(), self.config.cache_limits, assigned);
     }
@@ -552,14 +554,15 @@ impl Runner {
         self.gpus.update(self.attempts.executing_gpus());
         let actions = self.attempts.reconcile(capacity, now(), &mut |it| {
             let blocker = blocker.clone().or_else(|| self.pressure.low_memory(&it.spec));
-            let low_disk = self.pressure.low_disk(&it.spec);
+            let (low_disk, missing_room) =
+                (self.pressure.low_disk(it), self.pressure.missing_room(it));
             let removal = self.removals.admit(it);
             let is_undecided =
                 !starts::is_leased(it, &self.contact, self.supervisor.dir(), &self.boot_id)
                     || !self.peers.admit(it)
                     || self.gpus.is_checking(&it.slice.gpus)
                     || removal == Ok(false);
-            Conditions { blocker, is_undecided, low_disk, refusal: removal.err() }
+            Conditions { blocker, is_undecided, low_disk, missing_room, refusal: removal.err() }
         });
         self.perform(actions).await;
         time_limits::publish(&mut self.attempts, self.supervisor.dir());
@@ -606,8 +609,7 @@ impl Runner {
                     }
                     Action::DiagnoseDisk(exit) => {
                         let exit = self.with_metrics(id, exit);
-                        let spec = self.attempts.assignment(id).map(|it| &*it.spec);
-                        diagnosis = self.pressure.judge(id, spec, exit);
+                        diagnosis = self.pressure.judge(id, self.attempts.assignment(id), exit);
                     }
                     Action::Upload(exit) => {
                         outcome = self.transfers.finish(id, exit, self.attempts.assignment(id))

@@ -28,7 +28,9 @@ use super::{
     space::Shortfall,
     user::{self, io_error},
 };
-use crate::data::attempt_dir::{self, AttemptDir, CHECKPOINTS, DataDir, create_private};
+use crate::data::attempt_dir::{
+    self, AttemptDir, CHECKPOINTS, DataDir, EXPENDABLE, create_private, output_files,
+};
 use crate::data::secrets::SecretEnv;
 use crate::data::settings::steps;
 use crate::data::{self, room};
@@ -63,6 +65,8 @@ pub struct Staged {
     _task_dir: Option<TaskDir>,
     /// Keeps the datasets from being evicted before the shim holds them.
     pub dataset_locks: Vec<File>,
+    /// The result of [`output_files::record_given`].
+    pub given_at: Duration,
 }
 
 /// A temporary directory for downloads, which becomes the attempt's directory when the job starts. Dropping it removes the
@@ -228,41 +232,45 @@ impl Download {
             extracted.await.context("cannot download the job's files")?;
         }
         let (mut checkpoint_notices, mut ownership) = (Vec::new(), Ownership::default());
-        if !remote.inputs.is_empty() || remote.checkpoint_sync {
-            let snapshots = self.fetch_inputs(&plan, &draft, &self.store(owner)).await?;
-            if let Some(path) = plan.checkpoint_dir.clone() {
-                let results_file =
-                    data::results::path(&draft.target, spec.uses_container() || account.is_some());
-                // This node's own version of a file is written last.
-                for tree in snapshots.iter().rev() {
-                    let restored =
-                        Box::pin(self.restore_outputs(owner, *tree, &plan, &draft, &results_file));
-                    let context = "cannot restore the artifacts and results of the earlier attempt";
-                    match restored.await.map_err(|error| explain_denial(error, &plan)) {
-                        // The job can still resume from its checkpoint.
-                        Err(blob::Error::Refused(cause)) => {
-                            checkpoint_notices.push(format!("{context}: {cause}"))
-                        }
-                        result => result.context(context)?,
+        let snapshots = match !remote.inputs.is_empty() || remote.checkpoint_sync {
+            true => self.fetch_inputs(&plan, &draft, &self.store(owner)).await?,
+            false => Vec::new(),
+        };
+        // What earlier attempts have left is restored afterwards, because it counts as output.
+        let (own, discards_output) = (draft.clone(), remote.discard_output);
+        let recorded = spawn_blocking(move || own.record_files(discards_output)).await?;
+        let given_at = recorded.with_context(unwritable)?;
+        if let Some(path) = plan.checkpoint_dir.clone() {
+            let results_file =
+                data::results::path(&draft.target, spec.uses_container() || account.is_some());
+            // This node's own version of a file is written last.
+            for tree in snapshots.iter().rev() {
+                let restored =
+                    Box::pin(self.restore_outputs(owner, *tree, &plan, &draft, &results_file));
+                let context = "cannot restore the artifacts and results of the earlier attempt";
+                match restored.await.map_err(|error| explain_denial(error, &plan)) {
+                    // The job can still resume from its checkpoint.
+                    Err(blob::Error::Refused(cause)) => {
+                        checkpoint_notices.push(format!("{context}: {cause}"))
                     }
+                    result => result.context(context)?,
                 }
-                (setup.results_file, setup.interval) =
-                    (Some(results_file), spec.checkpoint.as_ref().map(|it| it.interval));
-                setup.is_gang = plan.is_coordinated;
-                let (store, enter) = (self.store(owner), draft.clone().checkpoint_opener(path));
-                let restored = checkpoint::restore(&store, &snapshots, enter, is_new, &mut setup);
-                checkpoint_notices.extend(
-                    restored.await.context("cannot restore the job's checkpoint directory")?,
-                );
-                if plan.is_coordinated {
-                    let read = Box::pin(Ownership::read(&store, &snapshots, &plan)).await;
-                    ownership = read.context("cannot read the job's checkpoint")?;
-                    setup.restored.retain(|it| ownership.has_share_of(it));
-                }
-                let draft = draft.clone();
-                let written = spawn_blocking(move || setup.write(&draft.path)).await?;
-                written.with_context(unwritable)?;
             }
+            (setup.results_file, setup.interval) =
+                (Some(results_file), spec.checkpoint.as_ref().map(|it| it.interval));
+            setup.is_gang = plan.is_coordinated;
+            let (store, enter) = (self.store(owner), draft.clone().checkpoint_opener(path));
+            let restored = checkpoint::restore(&store, &snapshots, enter, is_new, &mut setup);
+            checkpoint_notices
+                .extend(restored.await.context("cannot restore the job's checkpoint directory")?);
+            if plan.is_coordinated {
+                let read = Box::pin(Ownership::read(&store, &snapshots, &plan)).await;
+                ownership = read.context("cannot read the job's checkpoint")?;
+                setup.restored.retain(|it| ownership.has_share_of(it));
+            }
+            let draft = draft.clone();
+            let written = spawn_blocking(move || setup.write(&draft.path)).await?;
+            written.with_context(unwritable)?;
         }
         let dataset_locks = self.fetch_datasets(&draft).await?;
         if plan.is_coordinated && plan.has_results() {
@@ -278,6 +286,7 @@ impl Download {
             draft,
             _task_dir: task_dir,
             dataset_locks,
+            given_at,
         })
     }
 
@@ -464,6 +473,14 @@ impl Draft {
             }
         }
         Ok(())
+    }
+
+    /// Records what the worker later needs to find the attempt's output files, and whether to keep them.
+    fn record_files(&self, discards_output: bool) -> io::Result<Duration> {
+        if discards_output {
+            create_private(&self.path.join(EXPENDABLE))?;
+        }
+        output_files::record_given(&self.path)
     }
 
     /// Returns a function that opens the checkpoint directory `path`, and creates it if necessary.

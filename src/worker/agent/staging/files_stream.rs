@@ -33,12 +33,17 @@ enum Place {
 }
 
 impl Location {
-    /// Looks up the working directory of an attempt that has started. Blocks.
+    /// Looks up the working directory of an attempt's node that has started. Blocks.
     ///
     /// With an `owner`, ignores another user's attempt of the same id, which may remain from another cluster or generation.
-    pub fn find(data_dir: &DataDir, id: AttemptId, owner: Option<&str>) -> blob::Result<Location> {
+    pub fn find(
+        data_dir: &DataDir,
+        (id, node): (AttemptId, u32),
+        owner: Option<&str>,
+    ) -> blob::Result<Location> {
         // The directory may move to `finished/` during the first try.
-        Location::read(data_dir, id, owner).or_else(|_| Location::read(data_dir, id, owner))
+        let read = || Location::read(data_dir, (id, node), owner);
+        read().or_else(|_| read())
     }
 
     /// Writes `path`, which is relative to the working directory, to `stream`.
@@ -58,14 +63,21 @@ impl Location {
         Ok(blob::on_thread(send).await?)
     }
 
-    fn read(data_dir: &DataDir, id: AttemptId, owner: Option<&str>) -> blob::Result<Location> {
+    fn read(
+        data_dir: &DataDir,
+        (id, node): (AttemptId, u32),
+        owner: Option<&str>,
+    ) -> blob::Result<Location> {
         let gone = || {
             blob::Error::NotFound(format!("the worker no longer has the directory of attempt {id}"))
         };
         let dir = data_dir.find(id).ok_or_else(gone)?;
         let plan = Plan::read(&dir).map_err(io_error("read", dir.path()))?;
         let launch = dir.prepared().map_err(io_error("read", dir.path()))?.launch;
-        if owner.is_some() && owner != launch.env.get(JOB_USER).map(String::as_str) {
+        let own_node = plan.as_ref().map(|it| it.node).or(launch.portion.map(|it| it.node));
+        if own_node.is_some_and(|it| it != node)
+            || (owner.is_some() && owner != launch.env.get(JOB_USER).map(String::as_str))
+        {
             return Err(gone());
         }
         let gang = plan.clone().filter(|it| it.is_coordinated && it.has_results());

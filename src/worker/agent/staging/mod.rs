@@ -27,6 +27,6 @@ pub use self::{
     checkpoint::sweep as sweep_checkpoints,
     client::Connection,
     download::{Failure, Staged},
-    plan::{host_path, needs_staging},
+    plan::{Plan, host_path, needs_staging},
     transfers::{Event, Transfers},
 };

@@ -1,20 +1,25 @@
 //! Decides where an attempt's working directory and checkpoints are on this machine, and records what must be uploaded.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     io::{self, ErrorKind},
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
 use serde::{Deserialize, Serialize};
 
-use super::glob;
+use super::{
+    glob,
+    user::{self, WorkingDir},
+};
 use crate::agent::driver::path_text;
 use crate::data::attempt_dir::{AttemptDir, CHECKPOINTS};
 use crate::data::settings::checkpoints::Checkpoints;
 use crate::system::account::Account;
-use drigs_core::model::{Assignment, JobSpec, submit_context::SUBMIT_DIR};
+use drigs_client::blob;
+use drigs_core::model::{Assignment, Collect as _, JobSpec, submit_context::SUBMIT_DIR};
 
 pub const PLAN_FILE: &str = "staging.json";
 /// The path under which a container sees checkpoints that are in the attempt's directory.
@@ -166,6 +171,25 @@ impl Plan {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// Returns the inodes of the artifacts and checkpoints that a finished attempt has in its own directories. Blocks.
+    pub fn declared_inodes(&self, dir: &AttemptDir) -> blob::Result<BTreeSet<u64>> {
+        let checkpoints = dir.path().join(CHECKPOINTS).symlink_metadata();
+        let mut inodes = checkpoints.iter().map(|it| it.ino()).into_set();
+        let Some(used) = self.working_dir.as_ref().filter(|_| dir.files().exists()) else {
+            return Ok(inodes);
+        };
+        let names = self.alias.iter().chain([used]).cloned().collect();
+        let top = WorkingDir { dir: user::open_dir(&dir.files())?, names };
+        let mut paths = Vec::from_iter(self.checkpoint_dir.clone());
+        for pattern in &self.artifacts {
+            paths.extend(glob::expand(top.root(), Path::new(pattern))?);
+        }
+        let inside = paths.iter().filter_map(|it| top.root().resolve(it).ok().flatten());
+        let found = inside.filter_map(|it| dir.files().join(it).symlink_metadata().ok());
+        inodes.extend(found.map(|it| it.ino()));
+        Ok(inodes)
     }
 
     /// Whether the job has artifacts or checkpoints to upload.

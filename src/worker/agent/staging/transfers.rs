@@ -27,7 +27,10 @@ use super::{
 use crate::agent::config::Config;
 use crate::data::attempt_dir::{DataDir, KEEP, create_private, remove_tree};
 use crate::data::curves;
-use crate::system::{account::Account, clock::wall_clock};
+use crate::system::{
+    account::Account,
+    clock::{time_until_past, wall_clock},
+};
 use drigs_client::spawn_blocking;
 use drigs_core::model::{Assignment, AttemptId, Bytes, EndReason, Ending, JobId};
 
@@ -148,9 +151,16 @@ impl Transfers {
             if attempt.is_preparation() {
                 tokio::time::sleep(PREPARATION_DELAY).await;
             }
-            let _turn = if uses_cache { Some(turn.lock().await) } else { None };
-            Some(match download.await {
-                Ok(staged) => (attempt, Event::Downloaded, Some(Box::new(staged))),
+            let turn = if uses_cache { Some(turn.lock().await) } else { None };
+            let result = download.await;
+            drop(turn);
+            Some(match result {
+                Ok(staged) => {
+                    while let Some(left) = time_until_past(staged.given_at) {
+                        tokio::time::sleep(left).await;
+                    }
+                    (attempt, Event::Downloaded, Some(Box::new(staged)))
+                }
                 Err(failure) => (attempt, Event::DownloadFailed(failure), None),
             })
         });
@@ -208,7 +218,7 @@ impl Transfers {
             && Plan::read(&dir).is_ok_and(|plan| plan.is_some_and(|it| !it.artifacts.is_empty()))
             && !dir.path().join(UPLOADED).exists()
         {
-            // Without the marker, the files still remain within the worker's size limits.
+            // Without the marker, only a job with `--discard-output` loses the files.
             let _ = create_private(&dir.path().join(KEEP));
             if has_succeeded {
                 let problem = "the worker rebooted or lost track of the job before the artifacts were uploaded";

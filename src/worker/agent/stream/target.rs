@@ -62,9 +62,9 @@ impl Target {
         request: StreamRequest,
         owner: Option<&str>,
     ) -> Result<Target, ApiError> {
-        let id = request.attempt;
+        let (id, node) = (request.attempt, request.node);
         if let (StreamTarget::Files(path), Some(_)) = (&request.target, owner) {
-            return Ok(Target::Files(Location::find(data_dir, id, owner)?, path.clone()));
+            return Ok(Target::Files(Location::find(data_dir, (id, node), owner)?, path.clone()));
         }
         let ended = || ApiError::new(ErrorKind::Conflict, format!("attempt {id} has ended"));
         let unreadable = |error| {
@@ -83,7 +83,7 @@ impl Target {
         match request.target {
             StreamTarget::Exec => main.map(|_| Target::Exec(dir)).ok_or_else(not_started),
             StreamTarget::Files(path) => {
-                Ok(Target::Files(Location::find(data_dir, id, None)?, path))
+                Ok(Target::Files(Location::find(data_dir, (id, node), None)?, path))
             }
             StreamTarget::Port(port) => {
                 let socket =

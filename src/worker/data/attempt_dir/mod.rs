@@ -8,7 +8,7 @@
 //!   agent.sock              notifications from shims to the agent
 //!   launcher.sock .log      socket and log of the process that forks shims
 //!   removals.json           the removals of users that need no more action
-//!   deleted/ expired/       deletions of only copies, until the leader has been told
+//!   deleted/ expired/       deletions of output files, until the leader has been told
 //!   cache/                  downloaded chunks
 //!   caches/ datasets/       each user's packages and models, and datasets; see `cache`
 //!   images/                 unpacked images for Apptainer; see `shim::setup::images`
@@ -27,6 +27,8 @@
 //!     checkpoint-sync.json  by the agent, before the start: where the checkpoints are, and which were restored
 //!     runtime/              by the shim, while a job with steps runs: its temporary directory and client files
 //!     staging.json          by the agent, before the start: what to upload
+//!     given-files           by the agent, before the start: what in files/ came with the upload and the inputs
+//!     expendable            by the agent: an empty marker for output files that need not be kept
 //!     uploaded, keep        by the agent: empty markers for a successful and a failed upload of results
 //!     env-changes/          by the kernel: what the job has changed in its environment
 //!     setup.lock            locked by the process that builds the environment
@@ -39,35 +41,40 @@
 //!     exit.json             by the shim: the exit status and any remaining processes
 //!   finished/12.0.1/        result committed; kept until the output expires
 //!   ages.json               how long the worker has been connected since each of those was archived
-//!   deleted/12.0.1          an empty marker for a deleted only copy, until the leader has been told; see `room`
 //! ```
 //!
 //! `shim.json` is the *claim*. It is created with `link(2)`, which only one process can win, so repeated start requests never
 //! give an attempt two shims. An agent that finds an unclaimed attempt after a crash claims it itself (*voids* it), which makes
 //! any start in progress fail.
 
+mod archive;
+mod data_dir;
 mod files;
 mod layout;
 pub(crate) mod orphans;
+pub(crate) mod output_files;
 mod record;
 mod retention;
 mod scan;
 
+pub(crate) use self::{
+    archive::{Archived, remove_tmp},
+    files::{FILES, allow_traversal, create_owned_dir},
+    layout::CHECKPOINTS,
+    output_files::{EXPENDABLE, KEEP},
+    record::{OOM_BY_OTHERS, Scratch, TMP_LINK, outcome_now},
+    retention::{Loss, age_and_prune, delete_jobs, expire},
+};
 pub use self::{
+    data_dir::{DataDir, SocketPath},
     files::JobFiles,
-    layout::{AttemptDir, DataDir, SocketPath, Status, Unsynced, is_full, write_line},
+    layout::{AttemptDir, Status, Unsynced, is_full, write_line},
     record::{
         Claim, Ended, Exit, Held, Hooks, Intent, JobStdio, Launch, Portion, Prepared, Rank,
         RankEnd, StopCause, Stopped, Tree,
     },
     retention::{Retention, prune},
     scan::{Found, FoundState, scan},
-};
-pub(crate) use self::{
-    files::{allow_traversal, create_owned_dir},
-    layout::CHECKPOINTS,
-    record::{OOM_BY_OTHERS, Scratch, TMP_LINK, outcome_now},
-    retention::{Archived, KEEP, Loss, age_and_prune, delete_jobs, remove_tmp},
 };
 pub use crate::system::files::create_private;
 pub(crate) use crate::system::tree::remove as remove_tree;

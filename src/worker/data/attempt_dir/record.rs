@@ -422,16 +422,6 @@ impl Exit {
         }
     }
 
-    /// Whether DRIGS or a failure of the machine ended the job, and not the job itself or its user.
-    pub(crate) fn was_interrupted(&self) -> bool {
-        match &self.stopped {
-            Some(Stopped { cause, by }) => {
-                *cause != StopCause::Intent(EndReason::User) && by != Intent::BY_REQUEUE
-            }
-            None => matches!(self.ended, Ended::Rebooted | Ended::SupervisorLost),
-        }
-    }
-
     pub fn is_final(&self) -> bool {
         match self.tree {
             Tree::Empty | Tree::Unkillable(_) => true,

@@ -1,6 +1,6 @@
 //! Makes room in the data directory, for downloads, new attempts, a low disk and the limits of caches.
 //!
-//! Every deletion follows [`order::choose`]. All state is on disk, so any thread can call these functions. They block.
+//! Every deletion follows [`order::choose`]. Any thread can call these functions. They block.
 
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod order;
@@ -8,7 +8,7 @@ mod stores;
 
 use std::io;
 
-use self::order::{Cost, Item, Need, Stores, Usage};
+use self::order::{Cost, Item, Need, Stores};
 pub(crate) use self::stores::CHUNKS;
 use super::attempt_dir::{DataDir, is_full};
 use super::cache::{self, Kind, Limits};
@@ -20,7 +20,7 @@ pub(crate) const MARGIN: u64 = 1 << 20;
 /// Frees at least `missing` bytes for a new attempt, and `margin` more if possible. Returns whether it deleted anything.
 pub fn for_attempt(dir: &impl Stores, missing: u64, margin: u64) -> bool {
     let wanted = missing.saturating_add(margin);
-    make(dir, Resource::Bytes, Need { least: missing.max(1), wanted, up_to: Cost::OnlyCopy })
+    make(dir, Resource::Bytes, Need { least: missing.max(1), wanted, up_to: Cost::OldOutput })
 }
 
 /// Runs `write`, which writes a new attempt to the data directory. While it fails for lack of space, makes room and runs it again.
@@ -37,11 +37,11 @@ pub(crate) fn retry<T>(dir: &DataDir, mut write: impl FnMut() -> io::Result<T>) 
 
 /// Frees some space on a disk that has refused a write. Returns whether it deleted anything.
 pub(crate) fn for_full_disk(dir: &DataDir) -> bool {
-    make(dir, Resource::Bytes, Need { least: 1, wanted: MARGIN, up_to: limit_of(dir, false) })
+    make(dir, Resource::Bytes, Need { least: 1, wanted: MARGIN, up_to: Cost::OldOutput })
 }
 
-/// Frees the disk's [shortfall](crate::system::space::Space::shortfall). Only copies can go if `up_to` permits.
-pub fn for_low_disk(dir: &impl Stores, up_to: Cost) {
+/// Frees the disk's [shortfall](crate::system::space::Space::shortfall).
+pub fn for_low_disk(dir: &impl Stores) {
     for resource in [Resource::Bytes, Resource::Inodes] {
         let measure = || {
             let space = dir.space();
@@ -51,7 +51,7 @@ pub fn for_low_disk(dir: &impl Stores, up_to: Cost) {
         make(dir, resource, Need { least: 0, wanted: measure().1, up_to: Cost::WantedCache });
         let need = match measure() {
             (0, wanted) => Need { least: wanted, wanted, up_to: Cost::JobOutput },
-            (least, wanted) => Need { least, wanted, up_to },
+            (least, wanted) => Need { least, wanted, up_to: Cost::OldOutput },
         };
         make(dir, resource, need);
     }
@@ -73,7 +73,7 @@ pub(crate) fn trim(dir: &DataDir, limits: Limits) {
         let total: u64 = entries.iter().filter(|it| !it.is_obsolete()).map(|it| it.size()).sum();
         shrink(dir, entries.into_iter().filter_map(idle).collect(), total.saturating_sub(limit.0));
     }
-    for_low_disk(dir, limit_of(dir, false));
+    for_low_disk(dir);
 }
 
 /// Shrinks the cache of chunks to `limit` bytes, and returns its remaining size.
@@ -83,35 +83,23 @@ pub(crate) fn trim_chunks(dir: &DataDir, limit: u64) -> u64 {
     total - shrink(dir, chunks, total.saturating_sub(limit))
 }
 
-/// An only copy gives way to new work, but not to a running job that fills the disk. `is_settled` says that there is no such job.
-pub(crate) fn limit_of(dir: &DataDir, is_settled: bool) -> Cost {
-    let is_idle = || dir.attempts().read_dir().is_ok_and(|mut it| it.next().is_none());
-    if is_settled || is_idle() { Cost::OnlyCopy } else { Cost::JobOutput }
-}
-
 /// Deletes `excess` bytes of a cache. Returns the amount freed.
 pub fn shrink<S: Stores>(dir: &S, items: Vec<Item<S::Key>>, excess: u64) -> u64 {
     let need = Need { least: 0, wanted: excess, up_to: Cost::IdleCache };
-    let chosen = order::choose(items, need, Usage::default());
+    let chosen = order::choose(items, need);
     chosen.iter().filter(|it| dir.delete(it)).map(|it| it.size).sum()
 }
 
 /// Returns whether it deleted anything.
 fn make(dir: &impl Stores, resource: Resource, need: Need) -> bool {
-    let measure = || {
-        let space = dir.space();
-        Usage { used: resource.of(space.used), free: resource.of(space.free) }
-    };
     if need.wanted == 0 {
         return false;
     }
-    let before = measure();
-    let chosen = order::choose(dir.list(resource, need.up_to), need, before);
+    let free = || resource.of(dir.space().free);
+    let before = free();
+    let chosen = order::choose(dir.list(resource, need.up_to), need);
     // Another thread, or a job that has ended, may have freed the space meanwhile.
-    let is_needed = |item: &&Item<_>| {
-        let goal = if item.cost == Cost::OnlyCopy { need.least } else { need.wanted };
-        measure().free < before.free.saturating_add(goal)
-    };
+    let is_needed = |item: &&Item<_>| free() < before.saturating_add(need.goal(item.cost));
     chosen.iter().take_while(is_needed).filter(|it| dir.delete(it)).count() > 0
 }
 

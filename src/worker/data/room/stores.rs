@@ -8,11 +8,10 @@ use std::{
 
 use tracing::warn;
 
-use super::order::{Cost, Item, Stores};
-use crate::data::attempt_dir::{Archived, DataDir, Loss, remove_tree};
+use super::order::{Cost, Item, OLD_OUTPUT, Stores};
+use crate::data::attempt_dir::{Archived, DataDir, expire, remove_tree};
 use crate::data::cache::{self, Kind};
 use crate::data::settings::setup::Entry;
-use crate::system::env::JOB_USER;
 use crate::system::space::{Amount, Resource, Space};
 use crate::system::tree;
 
@@ -35,7 +34,7 @@ impl Stores for DataDir {
         let entries = [Kind::Users, Kind::Datasets, Kind::Images].map(|it| cache::list(self, it));
         items.extend(entries.into_iter().flatten().filter_map(|it| cache(it, resource, up_to)));
         if up_to >= Cost::JobFiles {
-            let archived = Archived::list(self).inspect_err(
+            let archived = self.archive().list().inspect_err(
                 |error| warn!(%error, "cannot list the directories of finished attempts"),
             );
             archived.into_iter().flatten().for_each(|it| add_attempt(&mut items, it, resource));
@@ -47,12 +46,9 @@ impl Stores for DataDir {
         match &item.key {
             Key::Path(path) => remove_tree(path).is_ok(),
             Key::Cache(entry) => entry.evict(),
-            Key::Attempt(archived) if item.cost == Cost::OnlyCopy => {
-                let path = archived.dir.path();
-                warn!(path = %path.display(), "files that are stored nowhere else fill the disk; deleting some");
-                Loss::Evicted.delete(self, archived)
-            }
-            Key::Attempt(archived) => archived.remove(),
+            Key::Attempt(archived) if item.cost == Cost::JobFiles => self.archive().strip(archived),
+            Key::Attempt(archived) if archived.has_output => expire(self, archived),
+            Key::Attempt(archived) => self.archive().remove(archived.dir.path()),
         }
     }
 
@@ -90,23 +86,21 @@ pub fn cache(entry: Entry, resource: Resource, up_to: Cost) -> Option<Item<Key>>
 }
 
 fn add_attempt(items: &mut Vec<Item<Key>>, archived: Archived, resource: Resource) {
-    let (size, age) = (resource.of(archived.size), archived.age);
-    if archived.is_only_copy() {
-        let owner = archived.dir.prepared().ok().and_then(|mut it| it.launch.env.remove(JOB_USER));
-        return items
-            .push(Item { owner, ..item(Key::Attempt(archived), Cost::OnlyCopy, size, age) });
+    let mut add = |cost, size| {
+        items.push(item(Key::Attempt(archived.clone()), cost, resource.of(size), archived.age))
+    };
+    if !archived.strippable.is_zero() {
+        add(Cost::JobFiles, archived.strippable);
     }
-    let mut rest = size;
-    for path in archived.dir.own_dirs() {
-        let size = tree::usage(&path).map_or(0, |it| resource.of(it));
-        rest = rest.saturating_sub(size);
-        items.push(item(Key::Path(path), Cost::JobFiles, size, age));
+    if !archived.has_output {
+        add(Cost::JobOutput, archived.stripped_size());
+    } else if archived.age > OLD_OUTPUT {
+        add(Cost::OldOutput, archived.stripped_size());
     }
-    items.push(item(Key::Attempt(archived), Cost::JobOutput, rest, age));
 }
 
 fn item(key: Key, cost: Cost, size: u64, age: Duration) -> Item<Key> {
-    Item { key, cost, size, age, owner: None }
+    Item { key, cost, size, age }
 }
 
 fn list(dir: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {

@@ -10,12 +10,13 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::data::attempt_dir::{
-    Ended, Exit, KEEP, Loss, Retention, StopCause, Stopped, age_and_prune, prune,
+    EXPENDABLE, KEEP, Loss, Retention, age_and_prune, output_files::record_given, prune,
 };
 use crate::data::settings::setup::Entry;
-use drigs_core::model::{Bytes, EndReason, Timestamp};
+use drigs_core::model::Bytes;
 
 const MIB: u64 = 1 << 20;
+const DAY: Duration = Duration::from_secs(86_400);
 
 fn data_dir() -> (TempDir, DataDir) {
     let root = TempDir::new().unwrap();
@@ -47,15 +48,21 @@ fn idle(entry: &Entry, hours: u64, is_complete: bool) -> PathBuf {
     file
 }
 
-/// Archives an attempt that `cause` stopped. Returns the file in its working directory.
-fn finished(dir: &DataDir, job: u64, cause: Option<StopCause>) -> PathBuf {
+/// Archives an attempt with these `markers`. Returns its uploaded file and its output file.
+fn finished(dir: &DataDir, job: u64, markers: &[&str]) -> [PathBuf; 2] {
     let id = format!("{job}.0.1").parse().unwrap();
-    write(dir.attempt(id).files().join("model.pt"));
-    let stopped = cause.map(|cause| Stopped { cause, by: String::new() });
-    let exit = Exit { stopped, ..Exit::at_once(Ended::Exit(1), Timestamp(0)) };
-    dir.attempt(id).write_exit(&exit).unwrap();
+    let attempt = dir.attempt(id);
+    write(attempt.files().join("train.py"));
+    record_given(attempt.path()).unwrap();
+    write(attempt.files().join("model.pt"));
+    fs::write(attempt.output(), "saved").unwrap();
+    markers.iter().for_each(|it| fs::write(attempt.path().join(it), "").unwrap());
     dir.settle(id).unwrap();
-    dir.find(id).unwrap().files().join("model.pt")
+    ["train.py", "model.pt"].map(|it| dir.find(id).unwrap().files().join(it))
+}
+
+fn age(dir: &DataDir, days: u32) {
+    age_and_prune(dir, &Retention::default(), 30 * DAY, days * DAY).unwrap();
 }
 
 /// kubernetes/kubernetes#44951: the collector tried to delete images that were in use.
@@ -63,74 +70,80 @@ fn finished(dir: &DataDir, job: u64, cause: Option<StopCause>) -> PathBuf {
 fn all_stores_give_way_in_one_order() {
     let (_root, dir) = data_dir();
     let (in_use, _lock) = fill(&Entry::of_dataset(&dir, "in-use"), 9, true);
-    let (unsaved, stopped) = (finished(&dir, 1, None), finished(&dir, 2, Some(StopCause::Timeout)));
-    File::create(dir.finished().join("1.0.1").join(KEEP)).unwrap();
+    let [_, old] = finished(&dir, 1, &[]);
+    [0, 8].into_iter().for_each(|days| age(&dir, days));
+    let ([upload, new], [_, stored]) = (finished(&dir, 2, &[]), finished(&dir, 3, &[EXPENDABLE]));
     let expected = [
         write(dir.root().join(CHUNKS).join("ann/chunk")),
         idle(&Entry::of_user(&dir, &"ann".into()), 3, false),
         idle(&Entry::of_image(&dir, "key", "0"), 2, true),
         idle(&Entry::of_dataset(&dir, "idle"), 1, true),
         idle(&Entry::of_dataset(&dir, "wanted"), 0, true),
-        finished(&dir, 3, Some(StopCause::Intent(EndReason::User))),
-        dir.finished().join("3.0.1/exit.json"),
+        stored,
+        upload,
+        dir.finished().join("3.0.1/output"),
+        old,
     ];
-    let delete_one = |disk| {
-        let need = Need { least: 1, wanted: 1, up_to: Cost::OnlyCopy };
-        let chosen = order::choose(dir.list(Resource::Bytes, need.up_to), need, disk);
+    let delete_one = || {
+        let need = Need { least: 1, wanted: 1, up_to: Cost::OldOutput };
+        let chosen = order::choose(dir.list(Resource::Bytes, need.up_to), need);
         chosen.iter().filter(|it| dir.delete(it)).count()
     };
-    let filled_by_others = Usage { used: 100 * MIB, free: 0 };
     for (index, path) in expected.iter().enumerate() {
-        assert_eq!(delete_one(filled_by_others), 1);
+        assert_eq!(Loss::Expired.recorded(&dir).count(), 0);
+        assert_eq!(delete_one(), 1);
         assert!(!path.exists() && expected[index + 1..].iter().all(|it| it.exists()), "{path:?}");
     }
-    assert_eq!(delete_one(filled_by_others), 0);
-    assert!([&in_use, &unsaved, &stopped].iter().all(|it| it.exists()));
-    assert_eq!(Loss::Evicted.recorded(&dir).count(), 0);
-
-    assert_eq!(delete_one(Usage { used: 3 * MIB, free: 0 }), 1);
-    let [deleted] = Vec::from_iter(Loss::Evicted.recorded(&dir))[..] else {
+    assert_eq!(delete_one(), 0);
+    assert!(in_use.exists() && new.exists());
+    let [deleted] = Vec::from_iter(Loss::Expired.recorded(&dir))[..] else {
         panic!("not recorded")
     };
-    assert!(dir.find(deleted).is_none() && in_use.exists());
-    Loss::Evicted.forget(&dir, deleted);
-    assert_eq!(Loss::Evicted.recorded(&dir).count(), 0);
+    Loss::Expired.forget(&dir, deleted);
+    assert_eq!((deleted.task.job.0, Loss::Expired.recorded(&dir).count()), (1, 0));
 }
 
-/// hashicorp/nomad#3421: the limit on the number of finished allocations removed those that someone had to examine.
+/// hashicorp/nomad#3421: the limit on the number of finished allocations removed those that someone had to examine. In
+/// google/turbinia#915, output that was already uploaded filled the workers.
 #[test]
-fn what_drigs_stopped_is_exempt_from_the_size_limits() {
+fn output_files_are_exempt_from_the_limits_unless_they_are_expendable() {
     let (_root, dir) = data_dir();
-    let reasons = [EndReason::DiskFull, EndReason::VramLimit, EndReason::Preempted];
-    let causes = [StopCause::Timeout, StopCause::Stall, StopCause::LostContact];
-    let causes = causes.into_iter().chain(reasons.map(StopCause::Intent));
-    let stopped = Vec::from_iter((3..).zip(causes).map(|(job, it)| finished(&dir, job, Some(it))));
-    finished(&dir, 1, None);
-    finished(&dir, 2, Some(StopCause::Intent(EndReason::User)));
+    let markers: [&[&str]; 4] = [&[], &[EXPENDABLE, KEEP], &[EXPENDABLE], &[]];
+    let files = Vec::from_iter((1..).zip(markers).map(|(job, it)| finished(&dir, job, it)));
+    fs::remove_file(&files[3][1]).unwrap();
     assert_eq!(prune(&dir, &Retention { count: 0, ..Retention::default() }).unwrap(), 2);
-    assert!(stopped.iter().all(|it| it.exists()));
+    let left = Vec::from_iter(files.iter().map(|it| it.each_ref().map(|it| it.exists())));
+    assert_eq!(left, [[false, true], [false, true], [false, false], [false, false]]);
+    let total: u64 = dir.archive().sizes().values().map(|it| it.bytes).sum();
+    assert_eq!(total / MIB, 2);
 }
 
 /// netdata/netdata#4109 and mobius-home/mobius#120: data with a date in the future was deleted, or never expired.
 #[test]
 fn finished_attempts_age_only_while_the_worker_counts() {
-    let ((_root, dir), day) = (data_dir(), Duration::from_secs(86_400));
+    let (_root, dir) = data_dir();
     let set_date = |job, date| {
         File::open(dir.finished().join(format!("{job}.0.1"))).unwrap().set_modified(date).unwrap()
     };
-    let files = [1, 2, 3].map(|job| finished(&dir, job, None));
-    let kept_after = |days| {
-        age_and_prune(&dir, &Retention::default(), day * days).unwrap();
-        files.each_ref().map(|it| it.exists())
+    let markers: [&[&str]; 3] = [&[EXPENDABLE], &[], &[]];
+    let files = Vec::from_iter((1..).zip(markers).map(|(job, it)| finished(&dir, job, it)));
+    let kept_after = |dir: &DataDir, days| {
+        age(dir, days);
+        Vec::from_iter(files.iter().map(|it| it[1].exists()))
     };
-    fs::write(dir.finished().join("2.0.1").join(KEEP), "").unwrap();
-    set_date(1, SystemTime::now() - day * 365);
-    set_date(2, SystemTime::now() + day * 365);
+    set_date(1, SystemTime::now() - DAY * 365);
+    set_date(2, SystemTime::now() + DAY * 365);
     fs::write(dir.root().join("ages.json"), "{\"1.0.1\":").unwrap();
-    assert_eq!([kept_after(30), kept_after(7)], [[true; 3]; 2]);
+    assert_eq!([kept_after(&dir, 60), kept_after(&dir, 7)], [[true; 3]; 2]);
+    // The worker restarts, and can then no longer write the ages.
+    let dir = DataDir::at(dir.root());
+    assert_eq!(kept_after(&dir, 1), [false, true, true]);
+    fs::remove_file(dir.root().join("ages.json")).unwrap();
+    fs::create_dir(dir.root().join("ages.json")).unwrap();
+    assert_eq!(kept_after(&dir, 22), [false, true, true]);
     // Another attempt has taken the name.
-    set_date(3, SystemTime::now() + day);
-    assert_eq!(kept_after(1), [false, false, true]);
+    set_date(3, SystemTime::now() + DAY);
+    assert_eq!(kept_after(&dir, 1), [false, false, true]);
     // The owner is told only of files that were stored nowhere else.
     assert_eq!(Vec::from_iter(Loss::Expired.recorded(&dir)), ["2.0.1".parse().unwrap()]);
     assert_eq!(Loss::Evicted.recorded(&dir).count(), 0);
@@ -169,7 +182,7 @@ fn limits_evict_the_oldest_entries_that_no_job_needs() {
 #[test]
 fn only_a_lack_of_space_deletes_anything() {
     let (_root, dir) = data_dir();
-    let file = finished(&dir, 1, None);
+    let [file, _] = finished(&dir, 1, &[EXPENDABLE]);
     let fail = |kind: io::ErrorKind| {
         assert_eq!(retry(&dir, || Err::<(), _>(kind.into())).unwrap_err().kind(), kind);
     };

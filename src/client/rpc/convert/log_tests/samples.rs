@@ -682,6 +682,7 @@ fn outcome() -> Ending {
         ran_for: None,
         is_final: false,
         lacks_room: false,
+        needed_room: None,
         blames_peer: false,
         failed_before_stop: false,
         cuda_code: None,

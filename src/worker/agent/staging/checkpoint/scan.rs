@@ -22,6 +22,7 @@ use super::{
 };
 use crate::agent::staging::plan::Plan;
 use crate::agent::staging::user::{self, io_error};
+use crate::data::attempt_dir::output_files::GivenFiles;
 use crate::data::checkpoint_dir::{Entry, Listing, names::step};
 use crate::system::process::{self, Process};
 use drigs_client::blob::{self, Dir, StatCache};
@@ -44,6 +45,8 @@ pub struct Scanner {
     pub scanned_at: Option<Instant>,
     /// Set if the attempt's nodes are coordinated.
     pub given: Option<Arc<Given>>,
+    /// A snapshot leaves these out of the artifacts, so that it never replaces a newer upload of a file that the job has not changed.
+    pub uploaded: Arc<GivenFiles>,
     /// See [`Gang::obsolete`](super::manifest::Gang::obsolete).
     pub obsolete: Arc<BTreeSet<(PathId, Micros)>>,
 }
@@ -126,6 +129,10 @@ impl Scanner {
             let Ok(Some((dir, mut listing))) = listed else { continue };
             if output == Output::Artifacts {
                 chosen.origins[1] = self.separate(Some(output), &mut listing);
+                let unchanged = listing.files().filter(|(path, it)| {
+                    self.uploaded.has(path, it.inode, it.size, [it.modified, it.changed])
+                });
+                listing.remove_files(&unchanged.map(|it| it.0.clone()).into_set());
             }
             let (activity, stored) = &mut self.outputs[output as usize];
             let writer = prepare(activity, &listing, writer);

@@ -1,6 +1,9 @@
 //! Decides when to upload a snapshot.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
@@ -16,7 +19,7 @@ use super::{
     source::Source,
 };
 use crate::agent::staging::{client::Client, plan::Plan};
-use crate::data::attempt_dir::DataDir;
+use crate::data::attempt_dir::{DataDir, output_files::GivenFiles};
 use crate::data::symptom::{self, Symptom};
 use drigs_client::api::{ErrorKind, blob::is_incomplete};
 use drigs_client::{blob, spawn_blocking};
@@ -57,9 +60,9 @@ impl Uploader {
         let read = move || {
             let setup = Setup::read(&dir);
             let task_dir = setup.task_dir.as_ref().and_then(|it| TaskDir::hold(it).ok());
-            (setup, task_dir)
+            (setup, task_dir, Arc::new(GivenFiles::read(&dir)))
         };
-        let (setup, task_dir) = spawn_blocking(read).await.unwrap_or_default();
+        let (setup, task_dir, uploaded) = spawn_blocking(read).await.unwrap_or_default();
         let (node, is_gang, stored) = (plan.node, plan.nodes > 1, setup.restored.clone());
         let watch = Watch {
             started,
@@ -70,8 +73,11 @@ impl Uploader {
             ..Watch::default()
         };
         let given = observer.as_ref().map(|it| it.given.clone());
-        let source =
-            Source::new(client, data, Scanner { plan, setup, watch, given, ..Scanner::default() });
+        let source = Source::new(
+            client,
+            data,
+            Scanner { plan, setup, watch, given, uploaded, ..Scanner::default() },
+        );
         let gang = observer.map(|it| Box::new(Node::new(it, &source)));
         Some(Uploader { source, task_dir, upload: None, gang })
     }
