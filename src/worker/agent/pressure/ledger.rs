@@ -22,6 +22,8 @@ pub struct Sample {
     pub negligible: u64,
     /// A job that holds less than this is never [`Blame::Own`].
     pub small: u64,
+    /// Whether a disk is low. A cause leaves its files there, so it remains the cause until a running job grows.
+    pub is_low_disk: bool,
 }
 
 #[derive(Default)]
@@ -88,7 +90,10 @@ impl Ledger {
             // A process that has used up the memory may be gone by this sample.
             history.outside = sample.outside.max(last.outside);
         }
-        self.jobs.retain(|_, it| sample.at.since(it.last_seen) <= KEPT_FOR);
+        self.jobs.retain(|_, it| {
+            sample.at.since(it.last_seen) <= KEPT_FOR
+                || sample.is_low_disk && it.growth() > sample.negligible
+        });
         self.last = Some(sample);
     }
 
@@ -110,7 +115,8 @@ impl Ledger {
 
     /// Returns the cause among the jobs of the last sample.
     pub fn cause(&self) -> Option<AttemptId> {
-        self.cause_among(|attempt, _| self.last().is_some_and(|it| it.held.contains_key(&attempt)))
+        let is_held = |attempt| self.last().is_some_and(|it| it.held.contains_key(&attempt));
+        self.cause_among(|attempt, _| is_held(attempt)).filter(|it| is_held(*it))
     }
 
     /// Returns the job to stop on a file system with this [minimum](crate::system::space::Space::minimum), if that helps.
@@ -135,16 +141,18 @@ impl Ledger {
         next_save.max().unwrap_or(0) / 4 * 5 + minimum / 4
     }
 
-    /// Whether the job is to blame, or grows beside a cause for which `is_same_user` holds. The use outside DRIGS must have grown by less
-    /// than the job's size in its whole life.
+    /// Whether the job grows, and is to blame or runs beside a cause for which `is_same_user` holds. The use outside DRIGS must have
+    /// grown by less than the job's size in its whole life.
     pub fn has_filled(&self, attempt: AttemptId, is_same_user: impl Fn(AttemptId) -> bool) -> bool {
         let Some(own) = self.jobs.get(&attempt) else { return false };
         let is_cause = match self.blame(attempt) {
             Blame::Own(_) | Blame::Cause(_) => true,
-            Blame::Job(other, _) => is_same_user(other) && self.is_growing(own),
+            Blame::Job(other, _) => is_same_user(other),
             Blame::Outside | Blame::Crowded => false,
         };
-        is_cause && own.outside.saturating_sub(own.first_outside) < own.size()
+        is_cause
+            && self.is_growing(own)
+            && own.outside.saturating_sub(own.first_outside) < own.size()
     }
 
     pub fn blame(&self, attempt: AttemptId) -> Blame {
@@ -182,11 +190,18 @@ impl Ledger {
         self.jobs.contains_key(&attempt)
     }
 
+    /// Prefers a job that `counts`. Any other is returned only for a [low disk](Sample::is_low_disk).
     fn cause_among(&self, counts: impl Fn(AttemptId, &History) -> bool) -> Option<AttemptId> {
-        let growing =
-            self.jobs.iter().filter(|(attempt, it)| counts(**attempt, it) && self.is_growing(it));
+        let last = self.last()?;
+        let growing = self.jobs.iter().filter(|(attempt, it)| {
+            (last.is_low_disk || counts(**attempt, it)) && self.is_growing(it)
+        });
         let start = growing.clone().map(|(_, it)| it.before.at).max()?;
-        growing.max_by_key(|(_, it)| (it.growth_since(start), it.growth())).map(|it| *it.0)
+        let rank = |(attempt, it): &(&AttemptId, &History)| {
+            let growth = it.growth_since(start);
+            (growth > last.negligible && counts(**attempt, it), growth, it.growth())
+        };
+        growing.max_by_key(rank).map(|it| *it.0)
     }
 
     fn is_growing(&self, job: &History) -> bool {

@@ -62,7 +62,15 @@ impl Memory {
         let free = available.min(self.budget().saturating_sub(all));
         let outside = self.total.saturating_sub(available + all);
         let negligible = self.total / 128;
-        self.ledger.record(Sample { at, free, outside, held, negligible, small: outside });
+        self.ledger.record(Sample {
+            at,
+            free,
+            outside,
+            held,
+            negligible,
+            small: outside,
+            is_low_disk: false,
+        });
         self.short_at = (free < self.total / 8).then_some(at).or(self.short_at);
         for (attempt, job) in &jobs {
             if job.kills > self.jobs.get(attempt).map_or(0, |it| it.kills) {

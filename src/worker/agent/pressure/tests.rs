@@ -108,7 +108,15 @@ impl Scenario {
 fn sample(second: u64, outside: u64, held: BTreeMap<AttemptId, u64>) -> Sample {
     let (at, free) =
         (BootTime(second * 1000), SIZE.saturating_sub(outside + held.values().sum::<u64>()));
-    Sample { at, free, outside, held, negligible: MINIMUM / 16, small: 100 * G }
+    Sample {
+        at,
+        free,
+        outside,
+        held,
+        negligible: MINIMUM / 16,
+        small: 100 * G,
+        is_low_disk: free < MINIMUM,
+    }
 }
 
 /// Each row has the use outside and of each job in G, a second after the previous row.
@@ -226,6 +234,28 @@ fn jobs_are_compared_over_the_same_period() {
         }
         assert_eq!(ledger.cause(), Some(id(fast)), "seed {seed}");
     }
+}
+
+/// The promise: the end of the cause does not pass the blame to a job that has not grown since.
+#[test]
+fn a_cause_that_has_ended_keeps_the_blame_while_the_disk_is_low() {
+    let mut ledger = Ledger::default();
+    for second in 0..=1000 {
+        let old = (id(0), second.min(900) * G);
+        let new = (901..=910).contains(&second).then(|| (id(1), (second - 900) * 10 * G - G / 8));
+        let left = if second > 910 { 100 * G - G / 8 } else { 0 };
+        let held = BTreeMap::from_iter([old].into_iter().chain(new));
+        let free = SIZE - left - held.values().sum::<u64>();
+        ledger.record(Sample { free, is_low_disk: free < MINIMUM, ..sample(second, 0, held) });
+        if second >= 910 {
+            assert_eq!(ledger.victim(MINIMUM), (second == 910).then_some(id(1)), "at {second}");
+            assert!(matches!(ledger.blame(id(0)), Blame::Job(..)), "at {second}");
+            assert!(!ledger.has_filled(id(0), |_| false), "at {second}");
+        }
+    }
+    let held = BTreeMap::from([(id(0), 900 * G + G / 4)]);
+    ledger.record(Sample { free: 0, is_low_disk: true, ..sample(1001, 0, held) });
+    assert_eq!(ledger.victim(MINIMUM), Some(id(0)));
 }
 
 #[test]

@@ -100,7 +100,8 @@ impl Watch {
         let outside =
             (OUTSIDE_OFFSET + self.resource.of(self.space.used)).saturating_sub(of_attempts);
         let (negligible, small) = (minimum / 16, self.resource.of(self.space.warning()));
-        self.ledger.record(Sample { at: BootTime::now(), free, outside, held, negligible, small });
+        let (at, is_low_disk) = (BootTime::now(), self.is_low());
+        self.ledger.record(Sample { at, free, outside, held, negligible, small, is_low_disk });
         self.holders = self.surveyor.holders(self.resource.of(self.space.used), negligible);
         self.surveyed = (Instant::now(), began.elapsed().saturating_sub(CHEAP_SURVEY));
         if lost > negligible && self.ledger.cause().is_some() {
