@@ -30,6 +30,20 @@ class Reruns(ProjectTest):
     def files(self, directory):
         return {str(it.relative_to(directory)): it.read_text() for it in Path(directory).rglob("*") if it.is_file()}
 
+    def test_new_code_gets_the_files_that_the_original_added(self):
+        self.new_directory()
+        self.write({".drigsignore": "*.cfg\n", "a.cfg": "a1", "b.cfg": "b1", "c.cfg": "c1", "gone.cfg": "g", "../outside.cfg": "o"})
+        added = [word for it in (".", "a.cfg", "gone.cfg", "../outside.cfg") for word in ("--files", it)]
+        job = self.cluster.submit(*added, *sh("echo got $(cat *.cfg)"))
+        self.assertEqual(self.got(job), ["a1go"])
+        self.write({"a.cfg": "a2"})
+        (self.cluster.cwd / "gone.cfg").unlink()
+        second = self.cluster.drigs("rerun", "--parsable", self.rerun(job), "--files", ".", "--files", "b.cfg")
+        self.assertRegex(second.stderr, r"(?s)`a.cfg` is uploaded again.*`gone.cfg`, which is not.*/outside.cfg`, which is not")
+        second = second.stdout.strip()
+        jobs = [second, self.rerun(second, "--files", "."), self.rerun(second, "--files", "c.cfg")]
+        self.assertEqual([self.got(it) for it in jobs], [["a2b1"], ["a2b1"], ["c1"]])
+
     def test_a_rerun_has_the_submitted_code_and_settings_with_the_changes(self):
         self.write({"train.sh": TRAIN})
         job = self.cluster.submit("--files", ".", "-J", "one", "-c", "2", "-t", "1h", "-e", "lr=1", "-e", "WORD=a", "--", "sh", "train.sh")

@@ -1,5 +1,6 @@
 //! `drigs submit`: submits a command, script or job file.
 
+mod added_files;
 pub(crate) mod batch;
 pub(crate) mod context;
 mod dry_run;
@@ -152,8 +153,9 @@ impl Prepared {
         platform: Platform,
     ) -> Result<Prepared, InputError> {
         let directory = env.directory.as_deref().unwrap_or("/");
+        let warnings = added_files::renew(&mut draft, directory);
         let project = project::select(&mut draft, directory)?;
-        let mut upload = Upload::select(&mut draft, directory)?;
+        let mut upload = Upload::select(&mut draft, directory)?.map(|it| it.warn(warnings));
         if let Some((note, warnings)) = project {
             upload = upload.map(|it| it.for_project(note, warnings));
         }

@@ -510,6 +510,11 @@ job_fields! {
             .list_key("files_left_out", Kind::TextList, value::text)
             .write_some(|spec| remote::text_list(&spec.project().left_out))
             .apply(|spec, path| spec.project_mut().left_out.push(path));
+        /// Paths that were uploaded besides the current directory, which a rerun with new code uploads again. `drigs submit` sets it.
+        added_files: Vec<String> => named("files_added")
+            .list_key("files_added", Kind::TextList, value::text)
+            .write_some(|spec| remote::text_list(&spec.project().added_files))
+            .apply(|spec, path| spec.project_mut().added_files.push(path));
     }
 }
 

@@ -461,6 +461,7 @@ pub fn spec_level(spec: &JobSpec) -> u32 {
         (PROJECTS_LEVEL, spec.project.is_some()),
         (RESUME_AND_GRANTS, spec.remote().resume.is_some() || spec.remote().optional_artifacts),
         (crate::level::OUTPUT_FILES_LEVEL, spec.remote().discard_output),
+        (crate::level::OUTPUT_FILES_LEVEL, !spec.project().added_files.is_empty()),
         (SUBMODULES_LEVEL, spec.project().has_submodules()),
         (
             ENVIRONMENTS_LEVEL,

@@ -82,6 +82,11 @@ impl Upload {
         }))
     }
 
+    pub fn warn(mut self, warnings: Vec<String>) -> Upload {
+        self.warnings.extend(warnings);
+        self
+    }
+
     /// Adds warnings about the files that the job's command names but will not get, and about originals that it may import.
     /// Leaves out a laptop's virtual environments, whose programs do not run on a worker.
     pub fn checked_against(mut self, spec: &JobSpec, platform: Platform) -> Upload {

@@ -8,7 +8,7 @@ use drigs_core::model::{
     DatasetUse, Environment, GitHistory, GitState, GitTag, NewDataset, Project, Results,
 };
 
-message!(Project <=> Project in "project." { environment, setup, datasets, min_cuda, git, left_out });
+message!(Project <=> Project in "project." { environment, setup, datasets, min_cuda, git, left_out, added_files });
 message!(Environment <=> Environment { file, python, extras, with, resolve_at: resolve_at_ms });
 message!(GitState <=> GitState { commit, dirty, history });
 message!(GitHistory <=> GitHistory { commits, time, abbrev, branch, modified, tags, submodules });

@@ -87,6 +87,7 @@ fn every_job_option_has_one_level() {
     for mut spec in crate::spec::testing::all_specs() {
         // These are the table's hints.
         spec.notify = None;
+        spec.take_added_files();
         spec.remove_origin_details();
         spec.project.take_if(|it| !it.affects_run());
         let body = encode_call(Call::Submit {

@@ -14,7 +14,9 @@ use drigs_client::api::{
     ActRequest, Acted, ApiError, ErrorKind, ErrorReason, JobAction, MAX_CANCELLED, MemberAction,
     Position, SubmitRequest, Submitted, TargetRef, WorkerAction,
 };
-use drigs_core::level::{ENVIRONMENTS_LEVEL, PROJECTS_LEVEL, RESUME_AND_GRANTS, SUBMODULES_LEVEL};
+use drigs_core::level::{
+    ENVIRONMENTS_LEVEL, OUTPUT_FILES_LEVEL, PROJECTS_LEVEL, RESUME_AND_GRANTS, SUBMODULES_LEVEL,
+};
 use drigs_core::model::{
     Gpu, Grant, JobId, JobSpec, Millis, Queue, QueueName, Readers, Reservation, RuleChange,
     Setting, TaskId, Token, TokenChange, TreeRef, UserName, Worker, WorkerId, check_queue,
@@ -157,6 +159,9 @@ impl Changes {
         if level < RESUME_AND_GRANTS && spec.remote().optional_artifacts {
             spec.remote_mut().optional_artifacts = false;
             warning = Some(drigs_client::api::level::REQUIRED_ARTIFACTS.to_owned());
+        }
+        if level < OUTPUT_FILES_LEVEL {
+            spec.take_added_files();
         }
         if level < SUBMODULES_LEVEL
             && spec.project().has_submodules()

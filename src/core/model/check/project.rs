@@ -48,6 +48,8 @@ impl JobSpec {
         }
         project.git.iter().try_for_each(|git| check_commit(&git.commit))?;
         check_texts("files_left_out", &project.left_out, Project::MAX_LEFT_OUT, Project::MAX_NAME)?;
+        let added = &project.added_files;
+        check_texts("files_added", added, Project::MAX_ADDED_FILES, Project::MAX_NAME)?;
         project.git.iter().flat_map(|it| &it.history).try_for_each(check_history)?;
         let variables = Vec::from_iter(project.datasets.iter().map(DatasetUse::variable));
         let mut numbered = variables.iter().take(MAX_DATASETS).enumerate();

@@ -25,6 +25,9 @@ pub struct Project {
     /// Paths that an ignore file kept out of the upload, for a hint after a failure.
     #[serde(default, skip_serializing_if = "is_default")]
     pub left_out: Vec<String>,
+    /// The paths that the submitter named besides the current directory, if that was uploaded. Those inside it are relative.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub added_files: Vec<String>,
 }
 
 /// A Python or conda environment that the worker builds from the job's files.
@@ -125,6 +128,7 @@ pub(crate) static NO_PROJECT: Project = Project {
     min_cuda: None,
     git: None,
     left_out: Vec::new(),
+    added_files: Vec::new(),
 };
 
 impl GitHistory {
@@ -142,7 +146,8 @@ impl Environment {
 
 impl Project {
     pub const MAX_LEFT_OUT: usize = 32;
-    /// Maximum length in bytes of a path in [`Self::left_out`], and of a name in a [`GitHistory`].
+    pub const MAX_ADDED_FILES: usize = 256;
+    /// Maximum length in bytes of a path in [`Self::left_out`] or [`Self::added_files`], and of a name in a [`GitHistory`].
     pub const MAX_NAME: usize = 255;
 
     /// Whether the environment cannot be built below [`ENVIRONMENTS_LEVEL`](crate::level::ENVIRONMENTS_LEVEL).

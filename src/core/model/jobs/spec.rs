@@ -402,6 +402,15 @@ impl JobSpec {
         self.project.take_if(|project| **project == NO_PROJECT);
     }
 
+    /// Removes the job's [added files](Project::added_files), and returns them.
+    #[doc(hidden)]
+    pub fn take_added_files(&mut self) -> Vec<String> {
+        let paths = self.project.as_mut().map(|it| std::mem::take(&mut it.added_files));
+        let paths = paths.unwrap_or_default();
+        self.project.take_if(|project| !paths.is_empty() && **project == NO_PROJECT);
+        paths
+    }
+
     /// Removes the job's Git commit, and returns it.
     #[doc(hidden)]
     pub fn take_git(&mut self) -> Option<crate::model::GitState> {

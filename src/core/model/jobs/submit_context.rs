@@ -208,6 +208,7 @@ impl JobSpec {
             REDACTED.clone_into(value);
         }
         (self.files, self.notify) = (None, None);
+        self.take_added_files();
         if let Some(remote) = &mut self.remote {
             remote.files = None;
         }

@@ -28,6 +28,7 @@ impl State {
     pub(super) fn submit_job(&mut self, submission: SubmitJob, gc_epoch: Option<u64>) -> Outcome {
         let SubmitJob { mut spec, user, key, preferred, fallback } = submission;
         // A commit or an ignored file between two tries of one submission does not make it another request.
+        let added_files = spec.take_added_files();
         let left_out = spec.project.as_mut().map(|it| std::mem::take(&mut it.left_out));
         let git = spec.take_git();
         let whole = Digest::of(&(&spec, &user));
@@ -57,6 +58,9 @@ impl State {
         self.pin_versions(&mut spec, &user);
         if let Some(paths) = left_out.filter(|it| !it.is_empty()) {
             spec.project_mut().left_out = paths;
+        }
+        if !added_files.is_empty() {
+            spec.project_mut().added_files = added_files;
         }
         if git.is_some() {
             spec.project_mut().git = git;

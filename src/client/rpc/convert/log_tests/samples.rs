@@ -446,6 +446,7 @@ fn project_samples(
         min_cuda: "12.4".parse().ok(),
         git: Some(GitState { commit: "a".repeat(40), dirty: true, history: None }),
         left_out: Vec::new(),
+        added_files: Vec::new(),
     };
     let mut detailed = spec.clone();
     *detailed.project_mut() = serde_json::from_str(
