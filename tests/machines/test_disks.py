@@ -62,7 +62,7 @@ class Disks(MachinesTest):
 
     def test_a_writer_on_a_nearly_full_disk_runs_again_only_with_more_room_and_only_once(self):
         a, ann, bob = self.a, self.ann, self.bob
-        a.shell("cd /var/lib; fallocate -l 28M spare; fallocate -l $(($(df -m --output=avail . | tail -1) - 62))M videos")
+        a.shell("cd /var/lib; fallocate -l 48M spare; fallocate -l $(($(df -m --output=avail . | tail -1) - 62))M videos")
         a.wait_for_status(r"has only \d+M free")
         script = "echo $DRIGS_ATTEMPT >number; while :; do fallocate -l 2M $((n += 1)); sleep 0.05; done"
         job = bob.submit("--files", "code", "--", "sh", "-ec", script)

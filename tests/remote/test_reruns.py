@@ -39,7 +39,7 @@ class Reruns(ProjectTest):
         self.write({"a.cfg": "a2"})
         (self.cluster.cwd / "gone.cfg").unlink()
         second = self.cluster.drigs("rerun", "--parsable", self.rerun(job), "--files", ".", "--files", "b.cfg")
-        self.assertRegex(second.stderr, r"(?s)`a.cfg` is uploaded again.*`gone.cfg`, which is not.*/outside.cfg`, which is not")
+        self.assertRegex(second.stderr, r"(?s)also uploading `a.cfg`, as.*`gone.cfg`, `/\S+/outside.cfg`, which this directory lacks")
         second = second.stdout.strip()
         jobs = [second, self.rerun(second, "--files", "."), self.rerun(second, "--files", "c.cfg")]
         self.assertEqual([self.got(it) for it in jobs], [["a2b1"], ["a2b1"], ["c1"]])

@@ -92,6 +92,19 @@ class Artifacts(StagingTest):
         cluster.wait_for_state(job, "PENDING")
         copied = cluster.drigs("cp", f"{job}:out", "-")
         self.assertEqual((copied.stdout, "so attempt 1 is read" in copied.stderr), ("saved\n", True))
+        self.assertIn("has no attempt 2", cluster.error("cp", "--attempt", 2, f"{job}:out", "-"))
+        cluster.drigs("cancel", job)
+
+    def test_an_attempt_of_an_array_is_copied_also_from_the_tasks_that_wait_again(self):
+        cluster = self.cluster
+        job = self.submit("echo saved | tee out; [ $DRIGS_TASK_ID = 0 ] || sleep 600", "--artifacts", "out", "-a", "0-1")
+        cluster.wait_for_output(f"{job}.0", "saved")
+        cluster.wait_for_output(f"{job}.1", "saved")
+        cluster.drigs("hold", job)
+        cluster.drigs("requeue", f"{job}.1")
+        cluster.wait_for_state(job, "PENDING")
+        cluster.drigs("cp", "--from", "worker", "--attempt", 1, f"{job}:out", "first")
+        self.assertEqual([(cluster.cwd / f"first/{it}/out").read_text() for it in (0, 1)], ["saved\n"] * 2)
         cluster.drigs("cancel", job)
         self.assertEqual(self.read(job, "out", "worker"), "saved\n")
 

@@ -160,8 +160,14 @@ async fn copy_finished(
     let reads_store = args.from != Some(Place::Worker);
     if attempts.is_empty() {
         if !reads_store {
-            let message =
-                format!("no worker has a directory of job {target}; see `drigs inspect {target}`");
+            let message = match attempts.is_array && args.stored.attempt.is_none() {
+                true => format!(
+                    "no task of job {target} has run to its end; to read the others, add --attempt N"
+                ),
+                false => format!(
+                    "no worker has a directory of job {target}; see `drigs inspect {target}`"
+                ),
+            };
             return Err(Failure::not_found(message));
         }
         stored.require_any()?;

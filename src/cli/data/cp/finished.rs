@@ -57,7 +57,7 @@ impl Attempts {
             return Err(Failure::not_found(format!("job {job} has no task {index}")));
         }
         let is_array = detail.job.is_array && index.is_none();
-        let states = match is_array {
+        let states = match is_array && number.is_none() {
             true => vec![TaskState::Completed, TaskState::Failed, TaskState::Cancelled],
             false => Vec::new(),
         };
@@ -65,6 +65,13 @@ impl Attempts {
         let mut found = Attempts { is_array, ..Attempts::default() };
         let mut tasks = pages::tasks(session.api, filter, session.consistency);
         while let Some(task) = tasks.try_next().await? {
+            if let Some(number) = number.filter(|it| !is_array && !(1..=task.attempt).contains(it))
+            {
+                let message = format!(
+                    "job {target} has no attempt {number}; `drigs events --job {job}` lists them"
+                );
+                return Err(Failure::not_found(message));
+            }
             let number = number.or(task.earlier_run).unwrap_or(task.attempt);
             let nodes = match task.worker_names.len() as u32 {
                 _ if number == 0 || number > task.attempt => continue,
@@ -122,7 +129,10 @@ impl Finished<'_> {
             });
             return sources.boxed();
         }
-        let absent = stored.into_iter().find_map(Result::err).map(|error| error.to_string());
+        let mut absent = stored.into_iter().find_map(Result::err).map(|error| error.to_string());
+        if let Some(text) = absent.as_mut().filter(|_| attempt.number > 1) {
+            *text += &format!(". This was attempt {}; --attempt N reads another", attempt.number);
+        }
         let sources = stream::iter(first).chain(kept);
         sources.map(move |source| self.adapt(source, label, absent.clone())).boxed()
     }

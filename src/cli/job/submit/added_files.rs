@@ -24,19 +24,21 @@ pub fn renew(draft: &mut Draft, directory: &str) -> Vec<String> {
         let path = Path::new(directory).join(path).canonicalize();
         matches!((path, &here), (Ok(path), Ok(here)) if path.starts_with(here))
     };
-    for path in earlier.iter().filter_map(|it| shorten(it, directory)) {
-        match () {
-            () if paths.contains(&path) => {}
-            () if is_here(&path) => {
-                warnings.push(format!("`{path}` is uploaded again, because the original job added it"));
-                draft.files.push(path.clone());
-                paths.push(path);
-            }
-            () => warnings.push(format!(
-                "the original job added `{path}`, which is not in this directory; to upload it, name it with --files"
-            )),
-        }
+    let earlier = earlier.iter().filter_map(|it| shorten(it, directory));
+    let (found, missing): (Vec<_>, Vec<_>) =
+        earlier.filter(|it| !paths.contains(it)).partition(|it| is_here(it));
+    if !found.is_empty() {
+        let names = found.join("`, `");
+        warnings.push(format!("also uploading `{names}`, as the original job did"));
     }
+    if !missing.is_empty() {
+        warnings.push(format!(
+            "the original job also got `{}`, which this directory lacks; name what the job needs with --files",
+            missing.join("`, `")
+        ));
+    }
+    draft.files.extend(found.iter().cloned());
+    paths.extend(found.into_iter().chain(missing));
     paths.retain(|it| !it.is_empty());
     let count = paths.len();
     paths.retain(|it| {
