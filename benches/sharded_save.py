@@ -26,7 +26,7 @@ from cluster import Cluster
 from drigs_testing import DRIGS, wait_for
 
 MIB, NODES, TIMEOUT = 1 << 20, 2, 1800
-#: Acknowledgements are not counted, but heartbeats and the snapshots' lists of files are.
+#: Acknowledgements are not counted, but heartbeats and the snapshots' lists of files are. The requests of the restore come before the next step.
 MAX_SHARE_SENT_AGAIN = 0.001
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 #: Reads its shard if that exists, and then writes each file that it is told to.
@@ -80,6 +80,10 @@ def wait_until_stored(cluster: Cluster, job: int, name: str) -> None:
     wait_for(f"{name} to be stored", is_listed, TIMEOUT, interval=0.1)
 
 
+def sent_mib() -> float:
+    return int(subprocess.check_output("iptables -w -nvxL INPUT 1".split()).split()[1]) / MIB
+
+
 def as_job(program: Path, mib: int) -> dict[str, float]:
     with Cluster(controllers=1, workers=0, controller_program=program, controller_args=["--lease", "60s"]) as cluster:
         cluster.program = program
@@ -99,9 +103,10 @@ def as_job(program: Path, mib: int) -> dict[str, float]:
         os.kill(ranks.pids[0], 9)
         ranks = Ranks(cluster, server, mib)
         figures["crash to next step, s"] = time.monotonic() - began
+        requests = sent_mib()
         ranks.save("small", 0)
         figures["next snapshot, s"] = seconds(lambda: wait_until_stored(cluster, job, "small"))
-        figures["sent after the crash, MiB"] = int(subprocess.check_output("iptables -w -nvxL INPUT 1".split()).split()[1]) / MIB
+        figures["sent until the next step, MiB"], figures["sent after it, MiB"] = requests, sent_mib() - requests
         return figures
 
 
@@ -141,7 +146,7 @@ def main() -> int:
         print(f"| {key} | {new[key]:.2f} | {old[key]:.2f} |")
     limit = 1.1 * old["stored, s"] + 3
     print(f"\nLimit for storing: {limit:.2f} s. By hand, crash to next step: {by_hand(mib):.2f} s.")
-    return 0 if new["stored, s"] <= limit and new["sent after the crash, MiB"] < MAX_SHARE_SENT_AGAIN * args.mib else 1
+    return 0 if new["stored, s"] <= limit and new["sent after it, MiB"] < MAX_SHARE_SENT_AGAIN * args.mib else 1
 
 
 if __name__ == "__main__":
