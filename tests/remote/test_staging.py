@@ -94,6 +94,7 @@ class Artifacts(StagingTest):
         self.assertEqual((copied.stdout, "so attempt 1 is read" in copied.stderr), ("saved\n", True))
         self.assertIn("has no attempt 2", cluster.error("cp", "--attempt", 2, f"{job}:out", "-"))
         cluster.drigs("cancel", job)
+        self.assertEqual(self.read(job, "out", "worker"), "saved\n")
 
     def test_an_attempt_of_an_array_is_copied_also_from_the_tasks_that_wait_again(self):
         cluster = self.cluster
@@ -106,7 +107,6 @@ class Artifacts(StagingTest):
         cluster.drigs("cp", "--from", "worker", "--attempt", 1, f"{job}:out", "first")
         self.assertEqual([(cluster.cwd / f"first/{it}/out").read_text() for it in (0, 1)], ["saved\n"] * 2)
         cluster.drigs("cancel", job)
-        self.assertEqual(self.read(job, "out", "worker"), "saved\n")
 
     def test_a_full_store_fails_only_a_job_with_artifacts(self):
         token = self.cluster.token("ann")

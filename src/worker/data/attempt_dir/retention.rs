@@ -13,7 +13,7 @@ use crate::system::files::create_private;
 use drigs_core::model::{AttemptId, IndexSet, Sort as _};
 
 /// Limits on the number, size and age of the finished attempts whose directories a worker keeps. The newest are kept. Beyond these
-/// limits, an attempt with [output files](super::output_files) loses only the files that it was given.
+/// limits, an attempt with output files loses only the files that it was given.
 #[derive(Clone, Copy, Debug)]
 pub struct Retention {
     pub count: usize,
