@@ -26,7 +26,8 @@ from cluster import Cluster
 from drigs_testing import DRIGS, wait_for
 
 MIB, NODES, TIMEOUT = 1 << 20, 2, 1800
-#: Acknowledgements are not counted, but heartbeats and the snapshots' lists of files are. The requests of the restore come before the next step.
+#: Acknowledgements are not counted, but heartbeats and the snapshots' lists of files are.
+#: The requests of the restore come before the next step.
 MAX_SHARE_SENT_AGAIN = 0.001
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 #: Reads its shard if that exists, and then writes each file that it is told to.
