@@ -57,7 +57,7 @@ fn old_working_directories_make_room() {
     let project = lab.dir.path().join("project");
     fs::create_dir(&project).unwrap();
     fs::write(project.join("weights"), vec![1; 1 << 20]).unwrap();
-    // The disk has 4 MiB. The second array misses its artifact, so its directories are exempt from the size limits.
+    // The disk has 4 MiB. The second array misses its artifact, and its unchanged uploads still make room.
     let flags = format!("--wait -a 0-5%1 --files {}", project.display());
     assert!(submit(&lab, &flags, "true"));
     assert!(!submit(&lab, &format!("{flags} --artifacts missing"), "true"));
@@ -65,7 +65,7 @@ fn old_working_directories_make_room() {
         assert_eq!(lab.task(JobId(2), task).ended.unwrap().reason, "EXIT");
     }
     let finished = mount.path().join("finished");
-    assert!(!finished.join("2.0.1").exists());
+    assert!(!finished.join("2.0.1/files/weights").exists());
 
     // A job without files gets room too.
     wait_until("the last directory is archived", || {
