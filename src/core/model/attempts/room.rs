@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{Bytes, is_default};
 
-/// What a worker must have free to start an attempt. Only the amount that ran short is above zero.
+/// What a worker must have free to start an attempt. Exactly one of `memory`, `disk` and `inodes` is above zero.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Room {
     /// The memory besides the job's request.

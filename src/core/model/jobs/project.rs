@@ -25,7 +25,7 @@ pub struct Project {
     /// Paths that an ignore file kept out of the upload, for a hint after a failure.
     #[serde(default, skip_serializing_if = "is_default")]
     pub left_out: Vec<String>,
-    /// The paths that the submitter named besides the current directory, if that was uploaded. Those inside it are relative.
+    /// The other `--files` of a job that uploads its current directory. A path inside that directory is relative to it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub added_files: Vec<String>,
 }

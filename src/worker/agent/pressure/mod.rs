@@ -224,8 +224,8 @@ impl Pressure {
         Some(text)
     }
 
-    /// Adds to an outcome who caused the shortage that ended the job. Holds the outcome back while a low disk is surveyed, because the
-    /// attempt may have filled that disk, or failed because of it.
+    /// If a shortage ended the attempt, records its cause in `outcome`. Returns `None` if a low disk must be measured first, because
+    /// the attempt may have filled that disk, or failed because of it. The outcome then arrives as an `Event::Judged`.
     pub fn judge(
         &mut self,
         attempt: AttemptId,

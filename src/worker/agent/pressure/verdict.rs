@@ -52,7 +52,7 @@ impl Verdict {
     }
 }
 
-/// Returns the one amount of `room` that is above zero.
+/// Returns the number of bytes or inodes that `room` requires.
 pub fn amount(room: &Room) -> u64 {
     room.memory.0.max(room.disk.0).max(room.inodes)
 }

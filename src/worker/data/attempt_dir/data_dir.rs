@@ -101,7 +101,7 @@ impl DataDir {
         self.root.join(FINISHED)
     }
 
-    /// Returns what is known of [`Self::finished`]. The clones of this handle share it.
+    /// Returns the cached sizes and ages of the directories in [`Self::finished`]. All clones of this handle share the cache.
     pub(crate) fn archive(&self) -> &Archive {
         &self.archive
     }

@@ -28,7 +28,7 @@ pub const KEEP: &str = "keep";
 /// Name of the file with the [identity](Found::identity) of each given file.
 const GIVEN: &str = "given-files";
 
-/// An output file. Its hard links count as one.
+/// An output file. Several hard links to one inode count as one file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OutputFile {
     pub inode: u64,
@@ -99,7 +99,7 @@ pub fn list(dir: &AttemptDir, declared: &BTreeSet<u64>) -> Vec<OutputFile> {
     files.into_values().collect()
 }
 
-/// Deletes the output files with these `inodes`, as far as possible.
+/// Deletes the output files with these `inodes`. Skips those that cannot be deleted.
 pub fn delete(dir: &AttemptDir, inodes: &BTreeSet<u64>) {
     classify(dir, &BTreeSet::new(), &mut |file, is_output| {
         if is_output && inodes.contains(&file.stat.st_ino) {
@@ -108,7 +108,7 @@ pub fn delete(dir: &AttemptDir, inodes: &BTreeSet<u64>) {
     });
 }
 
-/// Deletes the unchanged given files, as far as possible.
+/// Deletes the unchanged given files. Skips those that cannot be deleted.
 pub fn delete_unchanged(dir: &AttemptDir) {
     classify(dir, &BTreeSet::new(), &mut |file, is_output| {
         if !is_output {
