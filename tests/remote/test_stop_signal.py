@@ -108,9 +108,12 @@ class StopSignal(StopTest):
         self.cluster.wait_for_state(job, "CANCELLED")
 
     def test_a_file_that_a_forwarded_signal_cuts_is_not_stored(self):
-        writer = "exec 3>$DRIGS_CHECKPOINT_DIR/model.bin; echo ready; while :; do echo >&3; sleep 0.1; done"
-        [job] = self.cancel([f"trap 'sleep 0.5; kill $!; exit 143' TERM; sh -c '{writer}' & wait"], "--checkpoint-sync").values()
-        self.assertIn("seems unfinished", self.cluster.drigs("logs", job).stdout)
+        """With `/bin/true`, the stop usually finds the writer starting a command, for which a shell blocks all signals."""
+        writer = "exec 3>$DRIGS_CHECKPOINT_DIR/model.bin; echo ready; while :; do echo >&3; {}; done"
+        for command in "sleep 0.1", "/bin/true", "/bin/true":
+            script = f"trap 'sleep 0.5; kill $!; exit 143' TERM; sh -c '{writer.format(command)}' & wait"
+            [job] = self.cancel([script], "--checkpoint-sync").values()
+            self.assertIn("seems unfinished", self.cluster.drigs("logs", job).stdout, command)
 
     def test_a_closed_save_is_stored_whatever_the_exit_code(self):
         for code in 1, 128, 255:

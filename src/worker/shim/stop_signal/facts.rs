@@ -11,7 +11,7 @@ use std::{
 };
 
 use rustix::{
-    process::{dumpable_behavior, getegid, geteuid, set_dumpable_behavior},
+    process::{Signal, dumpable_behavior, getegid, geteuid, set_dumpable_behavior},
     thread::{Gid, Uid, set_thread_res_gid, set_thread_res_uid},
 };
 
@@ -53,6 +53,13 @@ pub fn accepts(process: Process, signal: i32) -> bool {
 
 pub fn is_traced(process: Process) -> bool {
     numbers(process.pid, "status", "TracerPid:").iter().any(|it| *it != 0)
+}
+
+/// Whether the process catches `signal`, or blocks it to wait for it. A shell blocks all signals while it starts a command, even those
+/// that no program waits for.
+pub fn handles(process: Process, signal: Signal) -> bool {
+    let blocks_all = || process.listens_to(Signal::ILL) && !process.catches(Signal::ILL);
+    process.catches(signal) || (process.listens_to(signal) && !blocks_all())
 }
 
 pub fn is_fork(process: Process) -> bool {

@@ -131,11 +131,9 @@ impl Plan {
         }
     }
 
-    pub fn is_kept_without_handler(&self, index: usize) -> bool {
+    pub fn is_kept_below_handler(&self, index: usize) -> bool {
         let Node { role, state, .. } = self.nodes[index];
-        matches!(role, Role::Plain | Role::Hidden)
-            && state == State::Kept
-            && self.has_handler_above(index)
+        role != Role::Exempt && state == State::Kept && self.has_handler_above(index)
     }
 
     pub fn has_handler_above(&self, index: usize) -> bool {

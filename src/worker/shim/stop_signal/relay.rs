@@ -340,7 +340,10 @@ impl Relay {
                 }
             } else if self.plan.withholds(index) {
                 self.pass_on(index);
-            } else if self.plan.is_kept_without_handler(index) && !facts::is_fork(process) {
+            } else if self.plan.is_kept_below_handler(index)
+                && !facts::handles(process, self.signal)
+                && !facts::is_fork(process)
+            {
                 if facts::is_writing(process) {
                     self.writers.insert(index);
                 } else if !process.is_exiting() {
