@@ -48,7 +48,11 @@ SIMULATION_SEEDS = {"many": 1500, "roles": 300, "clocks": 300}
 SYSTEMD_SCENARIOS = ["units", "package", "lab", "maintenance", "protection", "memory"]
 # Bash scripts. $built has the built programs, and $scratch is a new directory, which a failure leaves for inspection.
 SCRIPTS = {
-    "careless": "chaos-tests/careless",
+    "careless/default": "chaos-tests/careless",
+    "careless/full": "chaos-tests/careless --full 90 --no-artifacts --jobs 60",
+    "careless/one-machine": "chaos-tests/careless --full 90 --no-artifacts --machines 1 --jobs 40",
+    "careless/sweep": "chaos-tests/careless --full 90 --no-artifacts --machines 1 --jobs 0 --sweep",
+    "careless/many-tasks": "chaos-tests/careless --full 90 --no-artifacts --machines 1 --jobs 20 --finished-tasks 100000 --real-tasks 1000",
     "install": 'deploy/package/build "$scratch"; deploy/package/check "$scratch"',
     # DRIGS_PACKAGE_PROFILE=dev builds faster.
     "aarch64": """deploy/package/build "$scratch" --target aarch64-unknown-linux-gnu --profile "${DRIGS_PACKAGE_PROFILE:-release}"
