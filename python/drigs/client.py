@@ -191,12 +191,15 @@ class Client:
         strict: bool = False,
         idempotency_key: str | None = None,
         resume: bool = False,
+        attempt: int | None = None,
+        prefer_upload: bool = False,
         **changes: Any,
     ) -> str:
         """Submits a job or task again with the same files, versions and settings, and returns the new job's id.
 
         `changes` and `extra` are the settings of `submit`, except `export`. `project=True` uploads the current directory in place of
-        the original files. With `resume`, the new job continues from the original's checkpoint, artifacts and results.
+        the original files. With `resume`, the new job continues from the files that the original has written. `attempt` then chooses
+        among several attempts, and `prefer_upload` takes your version of a file that the original has changed too.
         """
         # A retry by name would find the new job.
         path = _path(self._id(job), "rerun")
@@ -211,7 +214,8 @@ class Client:
         if self._is_laptop:
             laptop.check_settings(changed)
         files = with_project(files, changed) if changed.get("project") else files
-        return self._send(path, changed, files, strict, idempotency_key, resume)
+        query = {"resume": resume or None, "attempt": attempt, "prefer_upload": prefer_upload or None}
+        return self._send(path, changed, files, strict, idempotency_key, **query)
 
     def submit_many(
         self,
@@ -283,12 +287,12 @@ class Client:
         return self._post_files(archive), origin_of(paths, archive.selection, job)
 
     def _send(
-        self, path: str, job: dict[str, Any], files: Files | Paths | None, strict: bool, key: str | None, resume: bool = False
+        self, path: str, job: dict[str, Any], files: Files | Paths | None, strict: bool, key: str | None, **query: int | None
     ) -> str:
         job = with_ids(job, self._id)
         self._warn_of_earlier_attempts(job.get("inputs"))
         uploaded, origin = self._uploaded(files, job, depth=2)
-        answer = self._post_job(path, _submission(job, uploaded, origin, key or str(uuid.uuid4())), strict, resume)
+        answer = self._post_job(path, _submission(job, uploaded, origin, key or str(uuid.uuid4())), strict, **query)
         for warning in answer.get("warnings", ()):
             warnings.warn(f"job {answer['job_id']}: {warning}", stacklevel=3)
         return str(answer["job_id"])
@@ -300,15 +304,15 @@ class Client:
             with contextlib.suppress(DrigsError):
                 self._json("GET", _path(job, "artifacts"), query={"limit": 1}, patience=0)
 
-    def _post_job(self, path: str, submission: Submission, strict: bool, resume: bool = False) -> Any:
+    def _post_job(self, path: str, submission: Submission, strict: bool, **query: int | None) -> Any:
         job, origin, key = submission
-        headers, query = {"Idempotency-Key": key}, {**_submit_query(strict), "resume": resume or None}
+        headers = {"Idempotency-Key": key}
         try:
-            return self._json("POST", path, body={**job, **origin}, headers=headers, query=query)
+            return self._json("POST", path, body={**job, **origin}, headers=headers, query={**_submit_query(strict), **query})
         except Invalid as error:
             if (older := submission.for_older_controller(error)) is None:
                 raise
-            return self._post_job(path, older, strict, resume)
+            return self._post_job(path, older, strict, **query)
 
     def map(
         self,

@@ -16,6 +16,7 @@ mod logs;
 pub mod machines;
 mod monitoring;
 mod notify;
+mod output_files;
 pub mod raft;
 pub mod rest;
 mod secrets;

@@ -45,7 +45,8 @@
 /// - 26: deleting a job's data also deletes its last lines of output. Only people's requests count against a confirmed rebuild.
 /// - 27: the nodes of an attempt start together and share one snapshot. A job can ask for a launcher's variables.
 /// - 28: a job that causes a shortage runs again once, with more room. An attempt that finds no room ends with the reason of that
-///   shortage. A job can give up its output files, and records the paths that were added to its upload.
+///   shortage. A job can give up its output files, and records the paths that were added to its upload. Output files can be stored
+///   after the fact, for a job that resumes from them or reads them.
 pub const FEATURE_LEVEL: u32 = 28;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log

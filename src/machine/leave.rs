@@ -9,7 +9,7 @@ use crate::{
     agent::backups::Backups,
     args::LeaveArgs,
     cluster::Cluster,
-    jobs::{running_jobs, stop_jobs},
+    jobs::{running_jobs, stop_jobs, store_output_files},
     layout::{Layout, Readers, create_dir, load, remove, rename, save},
     lineage,
     login::Login,
@@ -168,6 +168,7 @@ async fn withdraw(
         );
         note("handing over the controller");
     }
+    store_output_files(layout, limit).await;
     settings.leaving = true;
     save(&layout.settings(), &settings, Readers::Owner)?;
     let deadline = Instant::now() + limit;

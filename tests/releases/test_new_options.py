@@ -19,6 +19,9 @@ printf '{"step": %s, "loss": 0.5}\\n' 1 2 >$DRIGS_RESULTS_FILE"""
 COMMANDS = [
     ("rerun train -J second --resume --wait", 25, "submitted job"),
     ("rerun train --resume --dry-run", 25, "train"),
+    ("rerun train --resume --prefer-upload --hold", 28, "submitted job"),
+    ("artifacts --output-files train", 28, ""),
+    ("update train --artifacts requirements.txt", 28, ""),
     ("submit --wait optional.json", 25, "submitted job"),
     ("jobs -a --search last.ckpt", 25, "train"),
     ("results train --curves --key loss -o csv", 25, "0.5"),
@@ -51,6 +54,8 @@ class NewOptions(unittest.TestCase):
                 self.assertIn(*((expected, done.stdout) if level >= needed else ("upgrade", done.stderr)))
 
         options = {"--port 80": 9, "--sweep a=1,2": 10, "--setup true": 15, "--launcher command": 27, "--discard-output": 28}
+        (cluster.cwd / "code").touch()
+        options["--files code --resumable"] = 28
         for flags, needed in options.items():
             check(f"submit --hold {flags} -- true", needed, "submitted job")
         if level >= 15:

@@ -215,5 +215,5 @@ fn retention(text: &str) -> Result<Millis, String> {
 
 fn kind(text: &str) -> Result<BlobKind, &'static str> {
     BlobKind::from_name(text)
-        .ok_or("expected a kind of stored data: files, artifacts, checkpoint or log")
+        .ok_or("expected a kind of stored data: files, artifacts, checkpoint, log or output")
 }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use futures::{StreamExt as _, TryStreamExt as _};
 
+use super::output_files;
 use crate::job::lookup::JobArg;
 use crate::screen::table::{Cell, Table};
 use crate::{Failure, Screen, Session};
@@ -22,6 +23,9 @@ pub struct ArtifactsArgs {
     /// Maximum number of entries to list
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
+    /// List the files that the job has written in its working directory, and say where they are kept and until when
+    #[arg(long, conflicts_with = "checkpoint")]
+    output_files: bool,
     #[command(flatten)]
     stored: StoredArgs,
 }
@@ -41,10 +45,13 @@ pub struct StoredArgs {
 
 impl StoredArgs {
     pub async fn find(self, target: TargetRef, session: &Session<'_>) -> blob::Result<StoredFiles> {
+        StoredFiles::find(session.api, self.filter(target), session.consistency).await
+    }
+
+    pub fn filter(self, target: TargetRef) -> StoredFilter {
         let StoredArgs { checkpoint, attempt, node } = self;
         let kind = if checkpoint { BlobKind::Checkpoint } else { BlobKind::Artifacts };
-        let filter = StoredFilter { job: target.job(), kind, task: target.index(), attempt, node };
-        StoredFiles::find(session.api, filter, session.consistency).await
+        StoredFilter { job: target.job(), kind, task: target.index(), attempt, node }
     }
 }
 
@@ -70,6 +77,10 @@ pub async fn input_warning(input: &Input, session: &Session<'_>) -> Option<Strin
 pub async fn run(args: ArtifactsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let target = args.target.unwrap_or_default().resolve(session).await?;
     let mut path = blob::relative_path(&args.path.unwrap_or_default())?;
+    if args.output_files {
+        let StoredArgs { attempt, node, .. } = args.stored;
+        return output_files::list(target, (attempt, node), &path, args.limit, session).await;
+    }
     let stored = args.stored.find(target, session).await?;
     let warning = earlier_attempts(&stored, target, session).await;
     session.screen.warn(warning);
@@ -77,6 +88,9 @@ pub async fn run(args: ArtifactsArgs, session: &mut Session<'_>) -> Result<(), F
         path = stored.select(&path).await?.1.path;
     } else if let Err(explanation) = stored.require_any() {
         session.screen.note(explanation);
+        if !args.stored.checkpoint {
+            output_files::print_hint(target, session).await;
+        }
     }
     let limit = args.limit as usize;
     let mut artifacts: Vec<Artifact> = stored.list(path).take(limit + 1).try_collect().await?;

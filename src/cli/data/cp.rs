@@ -170,13 +170,21 @@ async fn copy_finished(
             };
             return Err(Failure::not_found(message));
         }
+        let output = if stored.require_any().is_err() {
+            stored_output(target, args, session).await?
+        } else {
+            None
+        };
+        let stored = output.unwrap_or(stored);
         stored.require_any()?;
         let destination = Destination::new(&args.destination, source, stored.is_array)?;
         return copy(stored.sources(path), destination, &mut session.screen).await;
     }
     let destination = Destination::new(&args.destination, source, attempts.is_array)?;
     let (api, stored, node) = (session.api, reads_store.then_some(stored), args.stored.node);
-    let finished = Finished { api, attempts, stored, path, node, used_worker: Arc::default() };
+    let output = stored_output(target, args, session).await?;
+    let finished =
+        Finished { api, attempts, stored, output, path, node, used_worker: Arc::default() };
     let report = copy(finished.sources(), destination, &mut session.screen).await?;
     if reads_store && finished.used_worker.load(Relaxed) {
         session.screen.note(format!(
@@ -184,6 +192,21 @@ async fn copy_finished(
         ));
     }
     Ok(report)
+}
+
+/// Returns the target's stored output files, if the copy may read them.
+async fn stored_output(
+    target: TargetRef,
+    args: &CpArgs,
+    session: &Session<'_>,
+) -> blob::Result<Option<StoredFiles>> {
+    if args.stored.checkpoint || !matches!(args.from, None | Some(Place::Store)) {
+        return Ok(None);
+    }
+    let found =
+        StoredFiles::find_output(session.api, args.stored.filter(target), session.consistency)
+            .await?;
+    Ok(found.and_then(StoredFiles::only_complete))
 }
 
 fn parse_source(text: &str) -> Result<(JobArg, String), String> {

@@ -16,7 +16,7 @@ use crate::{Failure, Session, Table, screen::progress, setup::whoami};
 use drigs_client::api::{
     SecretOwner,
     blob::{Scope, is_incomplete},
-    datasets::{foreign_job, from_artifacts},
+    datasets::{self, foreign_job},
     new_key,
 };
 use drigs_client::blob::{self, Limits, Progress, Sink, WalkOptions, Walked, Walker};
@@ -76,7 +76,7 @@ struct CreateArgs {
     /// A directory or file on this machine, to upload whole
     #[arg(group = "source")]
     path: Option<PathBuf>,
-    /// Use the artifacts of one of your jobs
+    /// Use the artifacts of one of your jobs, or its output files if it has none
     #[arg(long, group = "source", value_name = "JOB[.TASK][:PATH]", value_parser = job_and_path)]
     from_job: Option<(JobArg, String)>,
     /// Shell command that fills the empty directory, once on each worker that needs it
@@ -129,7 +129,8 @@ async fn create(
         let input = spec::input(&format!("{target}{rest}")).map_err(Failure::usage)?;
         let warning = input_warning(&input, session).await;
         session.screen.warn(warning);
-        new.source = from_artifacts(session.api, &input).await?;
+        new.source =
+            datasets::from_job(session.api, &input, &mut |it| session.screen.note(it)).await?;
         source_job = Some(input.job);
         let state = session.api.explain(target, session.consistency).await.map(|it| it.state);
         if let Ok(state) = state

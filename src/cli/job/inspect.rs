@@ -4,12 +4,14 @@ use std::{collections::BTreeMap, fmt::Write as _, slice};
 
 use clap::Args;
 
+use crate::data::output_files;
 use crate::{
     Cell, Failure, Screen, Session, Table,
     data::artifacts::StoredArgs,
     job::{jobs, lookup::JobArg, metrics, wait::has_no_exit_code},
     monitor::workers,
 };
+use drigs_client::api::output_files::OutputReport;
 use drigs_client::api::{EndingView, GpuView, JobDetail, TargetRef, TaskView, WorkerView};
 use drigs_client::spec::shell_entrypoint;
 use drigs_core::model::{
@@ -46,8 +48,11 @@ pub async fn run(args: InspectArgs, session: &mut Session<'_>) -> Result<(), Fai
                 true => stored_checkpoint(target, session).await,
                 false => None,
             };
-            let table = |screen: &Screen<'_>| job(&detail, &gpus, checkpoint, screen);
+            let output = output_files::find(target, &detail, session).await;
+            let table =
+                |screen: &Screen<'_>| job(&detail, &gpus, checkpoint, output.as_ref(), screen);
             metrics::show_with_details(target, &detail, table, session).await?;
+            add_output_files(output, session);
             mark_private(&detail, session);
         }
         TargetRef::Task(id) => {
@@ -59,15 +64,24 @@ pub async fn run(args: InspectArgs, session: &mut Session<'_>) -> Result<(), Fai
             session.screen.width = None;
             let stored_at = stored_checkpoint(target, session).await.flatten();
             let detail = session.api.job(id.job, session.consistency).await?;
+            let output = output_files::find(target, &detail, session).await;
             let table = |screen: &Screen<'_>| {
+                let rows = output
+                    .iter()
+                    .filter(|_| screen.header)
+                    .flat_map(|it| output_files::rows(it, screen));
+                let rows = String::from_iter(rows.map(|it| format!("Output files {it}\n")));
                 let line = stored_at
                     .map(|at| format!("\nCheckpoint stored {}\n", screen.time_and_age(at)));
                 let values = screen.header.then(|| task_values(task, &detail));
                 tasks(slice::from_ref(task), &gpus, None, screen)
                     + &values.unwrap_or_default()
                     + &line.unwrap_or_default()
+                    + if rows.is_empty() { "" } else { "\n" }
+                    + &rows
             };
             metrics::show_with_details(target, task, table, session).await?;
+            add_output_files(output, session);
             mark_private(&detail, session);
         }
     }
@@ -82,6 +96,15 @@ fn privacy(JobDetail { job, spec, .. }: &JobDetail) -> Option<String> {
             job.user, job.job_id
         )
     })
+}
+
+fn add_output_files(report: Option<OutputReport>, session: &Session<'_>) {
+    if let Some(report) = report {
+        session
+            .screen
+            .document
+            .edit(|it| it["output_files"] = drigs_client::api::json::to_value(&report.attempts));
+    }
 }
 
 fn mark_private(detail: &JobDetail, session: &Session<'_>) {
@@ -153,6 +176,7 @@ fn job(
     detail: &JobDetail,
     gpus: &[GpuView],
     checkpoint: Option<Option<Timestamp>>,
+    output: Option<&OutputReport>,
     screen: &Screen<'_>,
 ) -> String {
     let (job, spec) = (&detail.job, &detail.spec);
@@ -202,6 +226,10 @@ fn job(
     line("Started", job.started_at.map(|at| screen.time_and_age(at)).unwrap_or_default());
     line("Ended", job.completed_at.map(|at| screen.time_and_age(at)).unwrap_or_default());
     line("Data expires", detail.expires_at.map(|at| screen.time_and_age(at)).unwrap_or_default());
+    output
+        .iter()
+        .flat_map(|it| output_files::rows(it, screen))
+        .for_each(|it| line("Output files", it));
     line("Environment", submit_context::variable_names(spec).join(" "));
     if !detail.task_list.is_empty() {
         text.push('\n');
@@ -229,7 +257,10 @@ fn remote_settings(spec: &JobSpec, checkpoints: String) -> [(&'static str, Strin
         ("Inputs", joined(remote.inputs.iter())),
         ("Artifacts", joined(remote.artifacts.iter().map(|path| quoted(path)))),
         ("Output files", joined(remote.discard_output.then_some("not kept").into_iter())),
-        ("Checkpoints", if remote.checkpoint_sync { checkpoints } else { String::new() }),
+        (
+            if remote.resumable { "Resumable" } else { "Checkpoints" },
+            if remote.checkpoint_sync { checkpoints } else { String::new() },
+        ),
         ("Secrets", remote.secrets.join(" ")),
         ("Ports", joined(remote.ports.iter())),
         ("Service", joined(service)),

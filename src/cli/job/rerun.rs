@@ -1,16 +1,22 @@
 //! `drigs rerun`: submits an earlier job again, with changes.
 
+use std::time::Duration;
+
 use clap::Args;
+use tokio::time::{sleep, timeout};
 
 use crate::job::lookup::JobArg;
 use crate::job::submit::{self, Prepared, SendArgs};
 use crate::{Failure, Session, setup::whoami};
-use drigs_client::api::{ApiError, BlobFilter, ErrorKind, JobView};
+use drigs_client::api::{ApiError, BlobFilter, ErrorKind, JobDetail, JobView};
 use drigs_client::spec::{Checkpoints, Rerun, SpecFlags};
 use drigs_core::model::{
-    BlobKind, Role,
+    BlobKind, EndReason, JobId, ResumeOutput, Role, TaskState,
     submit_context::{REDACTED, SUBMIT_DIR},
 };
+
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Args, Clone, Debug)]
 #[command(override_usage = "drigs rerun [OPTIONS] JOB [-- COMMAND [ARG]…]", after_help = EXAMPLES)]
@@ -21,9 +27,15 @@ pub struct RerunArgs {
     /// Command to run instead of the original
     #[arg(value_name = "COMMAND", last = true)]
     words: Vec<String>,
-    /// Continue from the job's checkpoint, artifacts and results. The original keeps its own
+    /// Continue from the files that the job has written, as if the command were repeated in its directory. The original keeps its own
     #[arg(long)]
     resume: bool,
+    /// The attempt to continue, if several have left files
+    #[arg(long, value_name = "N", requires = "resume")]
+    attempt: Option<u32>,
+    /// Use your version of a file that the job has changed too
+    #[arg(long, requires = "resume")]
+    prefer_upload: bool,
     #[command(flatten)]
     send: SendArgs,
     #[command(flatten)]
@@ -36,7 +48,7 @@ Examples:
   drigs rerun 12.3 --sweep seed=1,2,3      task 3's parameters, with three seeds
   drigs rerun 12 -- python eval.py
   drigs rerun 12 --project                 the same settings, with the code in this directory
-  drigs rerun 12 --project --resume        the same, from the last checkpoint of job 12
+  drigs rerun 12 --project --resume        the same, from the files that job 12 has left
 
 The new job has the uploaded files, package versions, dataset versions and settings of the original,
 but not its dependencies, begin time or hold.";
@@ -77,8 +89,12 @@ pub async fn run(mut args: RerunArgs, session: &mut Session<'_>) -> Result<(), F
     let mut prepared = Prepared::repeated(draft, &session.screen)?;
     rerun.complete(&mut prepared.spec)?;
     if args.resume {
-        warnings.extend(checkpoints.resume(rerun, &mut prepared.spec)?);
+        let choices = ResumeOutput { attempt: args.attempt, prefers_upload: args.prefer_upload };
+        warnings.extend(checkpoints.resume_with(rerun, choices, &mut prepared.spec)?);
     }
+    let may_conflict = prepared.has_files()
+        && prepared.spec.remote().resume_output.is_some()
+        && !args.prefer_upload;
     if let Some(path) = rerun.script_path(&prepared.spec)
         && (prepared.has_files() || !original.spec.has_files())
     {
@@ -89,6 +105,9 @@ pub async fn run(mut args: RerunArgs, session: &mut Session<'_>) -> Result<(), F
     let owner = Some(original.job.user);
     let mut submitted =
         submit::send(&args.send, prepared, owner, warnings.clone(), session).await?;
+    if let Some(id) = submitted.as_ref().and_then(|it| it.job_id).filter(|_| may_conflict) {
+        await_comparison(id, session).await?;
+    }
     // A script that reads only the JSON must learn that a checkpoint is not used.
     match &mut submitted {
         Some(submitted) => submitted.warnings.extend(warnings),
@@ -99,6 +118,29 @@ pub async fn run(mut args: RerunArgs, session: &mut Session<'_>) -> Result<(), F
         }),
     }
     submit::report(&args.send, submitted, session).await
+}
+
+/// Fails if the leader refuses the new job's upload within [`COMPARISON_TIMEOUT`]. It compares that with the original's output files
+/// once they are stored.
+async fn await_comparison(id: JobId, session: &Session<'_>) -> Result<(), Failure> {
+    let refusal = async {
+        loop {
+            let JobDetail { job, spec, waits_for, .. } =
+                session.api.job(id, session.consistency).await.ok()?;
+            let has_other_waits = spec.held || spec.begin.is_some() || !waits_for.is_empty();
+            if job.status != TaskState::Pending || has_other_waits {
+                return job
+                    .ended
+                    .filter(|it| it.reason == EndReason::DependencyFailed.as_str())?
+                    .message;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    match timeout(COMPARISON_TIMEOUT, refusal).await {
+        Ok(Some(cause)) => Err(Failure::failed(format!("job {id} did not start: {cause}"))),
+        Ok(None) | Err(_) => Ok(()),
+    }
 }
 
 fn private(JobView { job_id, user, .. }: &JobView) -> Failure {

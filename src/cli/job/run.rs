@@ -55,6 +55,7 @@ pub async fn run(args: submit::SubmitArgs, session: &mut Session<'_>) -> Result<
         for job in finished.iter().filter(|job| job.status != TaskState::Completed) {
             session.screen.note(wait::summary(job));
         }
+        crate::data::output_files::print_hint(TargetRef::Job(id), session).await;
         wait::exit_status(&finished)
     });
     let signal = tokio::select! {

@@ -1,4 +1,4 @@
-//! `drigs update`: changes the settings of unfinished jobs.
+//! `drigs update`: changes the settings of unfinished jobs, and adds artifacts to any job.
 
 use clap::Args;
 
@@ -6,6 +6,7 @@ use crate::job::lookup::{self, Among, JobArg};
 use crate::job::submit::check_gpus;
 use crate::{Failure, Session, job::job_actions};
 use drigs_client::api::{JobAction, TargetRef, UpdateRequest, new_key};
+use drigs_client::api::{datasets::store_output, output_files::StoreRequest};
 use drigs_client::spec::{SubmitContext, Syntax, UpdateDraft, names};
 use drigs_core::model::{JobId, JobUpdate, is_default};
 
@@ -23,13 +24,15 @@ const EXAMPLES: &str = "\
 Examples:
   drigs update 12 --time 8h
   drigs update 12 13 --queue night --gpus 2
+  drigs update 12 --artifacts out
   drigs update 12 --dependency none --max-running 4";
 
 pub async fn run(mut args: UpdateArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     session.screen.warn(args.settings.warnings());
     let gpus = args.settings.gpus.as_deref().xor(args.settings.gpus_per_node.as_deref());
     check_gpus(gpus.filter(|it| !it.is_empty() && *it != "any"), session.api).await?;
-    let ids = JobArg::resolve_all_unique(&args.ids, Among::Unfinished, session).await?;
+    let among = if args.settings.artifacts.is_empty() { Among::Unfinished } else { Among::All };
+    let ids = JobArg::resolve_all_unique(&args.ids, among, session).await?;
     if let Some(text) = args.settings.dependencies.take() {
         let replace = |ids: names::Ids<'_>| names::replace("--dependency", &text, ids);
         args.settings.dependencies = lookup::with_ids(session, replace).await?;
@@ -58,9 +61,26 @@ pub async fn run(mut args: UpdateArgs, session: &mut Session<'_>) -> Result<(), 
     }
     let requests = targets.into_iter().map(|target| (target, ())).collect();
     let send = async |target: TargetRef, (), session: &mut Session<'_>| {
-        let (update, by) = (update.clone(), session.user.clone());
-        let request = UpdateRequest { job: target.job(), update, by, key: new_key() };
-        for warning in session.api.update_job(request).await?.warnings {
+        let (job, paths, by) = (target.job(), update.artifacts.clone(), session.user.clone());
+        let request = UpdateRequest { job, update: update.clone(), by, key: new_key() };
+        let has_only_artifacts =
+            update == JobUpdate { artifacts: paths.clone(), ..JobUpdate::default() };
+        let mut warnings = match session.api.update_job(request).await {
+            Err(_)
+                if has_only_artifacts
+                    && session.api.job(job, session.consistency).await?.job.status.is_final() =>
+            {
+                Vec::new()
+            }
+            updated => updated?.warnings,
+        };
+        if !paths.is_empty() {
+            let request = StoreRequest { job, task: None, paths, as_artifacts: true };
+            warnings.extend(
+                store_output(session.api, request, &mut |it| session.screen.note(it)).await?,
+            );
+        }
+        for warning in warnings {
             session.screen.note(format!("drigs: warning: job {target}: {warning}"));
         }
         Ok(target.to_string())

@@ -12,6 +12,7 @@ use super::declare::{Answer, CallInfo, CallKind, Consistency, Routing, interrupt
 use super::error::{ApiError, ErrorKind, Position};
 use super::metrics::{JobUsageFilter, JobUsageReport, MetricsFilter, MetricsReport};
 use super::notify::{DestinationView, printable_name};
+use super::output_files::{OutputFilter, OutputReport, StoreProgress, StoreRequest};
 use super::records::{RecordFilter, RecordPage};
 use super::results::{CurveFilter, TaskCurves};
 use super::secret::{SecretOwner, SecretValue, SecretView};
@@ -185,6 +186,18 @@ declare_calls! {
     #[doc(hidden)]
     Unary PreviewRetention for Admin: fn preview_retention(retention: Duration) -> (u64, u64) {
         CallInfo::read("change settings", &Consistency::Linearizable)
+    }
+
+    /// Asks the workers of a job's attempts for their output files.
+    #[doc(hidden)]
+    Slow ListOutput for User: fn output_files(filter: OutputFilter) -> OutputReport {
+        CallInfo { owned_job: Some(filter.job), ..CallInfo::read("list output files", &Consistency::Linearizable) }
+    }
+
+    /// Stores output files of a job's ended attempts. The work goes on while the call is repeated.
+    #[doc(hidden)]
+    Slow StoreOutput for User: fn store_output(request: StoreRequest) -> StoreProgress {
+        CallInfo { owned_job: Some(request.job), ..CallInfo::read("store output files", &Consistency::Linearizable) }
     }
 
     Unary ListSecrets for User: fn secrets(owner: SecretOwner, consistency: Consistency) -> Vec<SecretView> {

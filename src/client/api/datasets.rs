@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 
 use futures::TryStreamExt as _;
 
-use super::{Api, ApiError, Consistency, ErrorKind, SecretOwner, blob::Scope};
+use super::{
+    Api, ApiError, Consistency, ErrorKind, SecretOwner, blob::Scope, output_files::StoreRequest,
+};
 use crate::blob::{self, Entry, StoredFiles, StoredFilter, Tree};
 use drigs_core::model::{
     BlobKind, Bytes, Dataset, DatasetId, DatasetRef, DatasetSource, Input, JobId, TreeRef, UserName,
@@ -60,14 +62,48 @@ pub async fn foreign_job(api: &dyn Api, job: JobId, user: &UserName) -> Option<A
 /// The job has no such artifacts, is an array and no task is given, or belongs to another user. The dataset would lack files
 /// of another node, or the target of a link.
 pub async fn from_artifacts(api: &dyn Api, input: &Input) -> blob::Result<DatasetSource> {
+    from_job(api, input, &mut |_| ()).await
+}
+
+/// Like [`from_artifacts`]. If the job has no artifacts, first stores its output files, and tells `waiting` what that waits for.
+///
+/// # Errors
+/// As for [`from_artifacts`].
+#[doc(hidden)]
+pub async fn from_job(
+    api: &dyn Api,
+    input: &Input,
+    waiting: &mut impl FnMut(&str),
+) -> blob::Result<DatasetSource> {
     let Input { job, task, path, dest } = input;
     if dest.is_some() {
         return Err(blob::Error::Refused(format!("`{input}` is not JOB[.TASK][:PATH]")));
     }
     let (kind, task) = (BlobKind::Artifacts, *task);
     let filter = StoredFilter { job: *job, kind, task, attempt: None, node: None };
-    let stored = StoredFiles::find(api, filter, Consistency::Linearizable).await?;
-    if stored.is_array {
+    let mut stored = StoredFiles::find(api, filter, Consistency::Linearizable).await?;
+    let (mut is_array, mut owner) = (stored.is_array, None);
+    if stored.require_any().is_err()
+        && let Ok(source) = api.job(*job, Consistency::Linearizable).await
+        && source.spec.remote().artifacts.is_empty()
+        && source.spec.may_have_own_dir()
+    {
+        is_array = source.job.is_array && task.is_none();
+        if !is_array {
+            let paths = Vec::from_iter(path.clone());
+            store_output(
+                api,
+                StoreRequest { job: *job, task, paths, as_artifacts: false },
+                waiting,
+            )
+            .await?;
+            stored = StoredFiles::find_output(api, filter, Consistency::Linearizable)
+                .await?
+                .unwrap_or(stored);
+            owner = Some(source.job.user);
+        }
+    }
+    if is_array {
         let message = format!("job {job} is an array; name one task, such as {job}.0");
         return Err(blob::Error::Refused(message));
     }
@@ -82,6 +118,9 @@ pub async fn from_artifacts(api: &dyn Api, input: &Input) -> blob::Result<Datase
         let (mut entries, is_first) = (tree.entries(), names.is_empty());
         while let Some(Entry { path, kind }) = entries.try_next().await?.map(|it| it.entry) {
             let Ok(below) = path.strip_prefix(&selection.path) else { continue };
+            if is_manifest(&path) {
+                continue;
+            }
             if kind != blob::Kind::Directory && names.insert(below.to_owned()) && !is_first {
                 return Err(refuse(format!(
                     "several nodes of job {job} have stored parts of it; merge them with `drigs cp {input} DIR`, and create it from that directory"
@@ -100,6 +139,43 @@ pub async fn from_artifacts(api: &dyn Api, input: &Input) -> blob::Result<Datase
         }
     }
     let (tree, selection) = chosen.expect("the selection is never empty");
-    let tree = TreeRef { root: tree.summary().root, size: Bytes(tree.summary().size) };
+    let mut summary = tree.summary();
+    // A dataset can be shared, so it gets no other output files than those that were asked for.
+    let is_left_out = |it: &Path| is_manifest(it) || !it.starts_with(&selection.path);
+    if let Some(owner) = owner
+        && let Some(subset) = tree.without(&is_left_out).await?
+    {
+        let store = api.blobs().chunks(Scope::User(Some(owner)));
+        for chunk in subset.made.into_values() {
+            store.put(vec![chunk]).await?;
+        }
+        summary = subset.summary;
+    }
+    let tree = TreeRef { root: summary.root, size: Bytes(summary.size) };
     Ok(DatasetSource::Stored { tree, path: selection.path.to_string_lossy().into_owned() })
+}
+
+fn is_manifest(path: &Path) -> bool {
+    path == Path::new(blob::OUTPUT_MANIFEST)
+}
+
+/// Repeats `request` until it is done, and returns its warnings. Tells `waiting` each new reason for the wait.
+///
+/// # Errors
+/// The files cannot be stored.
+#[doc(hidden)]
+pub async fn store_output(
+    api: &dyn Api,
+    request: StoreRequest,
+    waiting: &mut impl FnMut(&str),
+) -> Result<Vec<String>, ApiError> {
+    let mut last = String::new();
+    loop {
+        let progress = api.store_output(request.clone()).await?;
+        let Some(reason) = progress.pending else { return Ok(progress.warnings) };
+        if reason != last {
+            waiting(&reason);
+            last = reason;
+        }
+    }
 }

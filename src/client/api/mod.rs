@@ -27,6 +27,8 @@ pub mod metrics;
 pub mod notify;
 pub mod offline;
 pub mod output;
+#[doc(hidden)]
+pub mod output_files;
 pub mod records;
 pub mod results;
 pub mod search;

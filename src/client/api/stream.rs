@@ -30,6 +30,9 @@ pub enum StreamTarget {
     /// A file or directory in the attempt's working directory. An attempt can also be read after it has ended, for as long as its
     /// worker keeps it.
     Files(String),
+    /// The attempt's output files, also after it has ended.
+    #[doc(hidden)]
+    Output(super::output_files::WorkerRequest),
 }
 
 /// A request to open a stream to a running attempt.
@@ -89,6 +92,12 @@ impl StreamTarget {
     #[doc(hidden)]
     pub fn is_port(&self) -> bool {
         matches!(self, StreamTarget::Port(_))
+    }
+
+    /// Whether the target outlasts the attempt's processes.
+    #[doc(hidden)]
+    pub fn is_on_disk(&self) -> bool {
+        matches!(self, StreamTarget::Files(_) | StreamTarget::Output(_))
     }
 }
 

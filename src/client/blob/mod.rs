@@ -11,6 +11,8 @@ mod archive;
 mod chunk_ref;
 mod copy;
 mod download;
+#[doc(hidden)]
+pub mod edits;
 mod entry;
 mod error;
 mod extract;
@@ -20,6 +22,8 @@ pub mod fuzz;
 mod links;
 mod live;
 pub mod log;
+#[doc(hidden)]
+pub mod output;
 mod pack;
 mod snapshot;
 mod stat_cache;
@@ -40,7 +44,9 @@ pub use self::error::{Error, Result};
 pub use self::extract::Extractor;
 pub use self::links::{Root, link_target};
 pub use self::live::{Omissions, serve_files};
-pub use self::snapshot::{SNAPSHOT_ARTIFACTS, SNAPSHOT_MANIFEST, SNAPSHOT_OTHER, SNAPSHOT_RESULTS};
+pub use self::snapshot::{
+    OUTPUT_MANIFEST, SNAPSHOT_ARTIFACTS, SNAPSHOT_MANIFEST, SNAPSHOT_OTHER, SNAPSHOT_RESULTS,
+};
 pub use self::stat_cache::{Stamp, Stamped, StatCache};
 pub use self::stored::{Artifact, StoredFiles, StoredFilter};
 pub use self::thread::{blocking_reader, on_thread, run_with, written_stream};

@@ -1,5 +1,7 @@
-//! The names that DRIGS reserves in the tree of a checkpoint.
+//! The names that DRIGS reserves in the tree of a checkpoint or of output files.
 
+/// The file in a tree of output files that describes that tree. Users do not get it.
+pub const OUTPUT_MANIFEST: &str = ".drigs-output.json";
 /// The file in each tree of a checkpoint that describes that tree.
 pub const SNAPSHOT_MANIFEST: &str = ".drigs-checkpoint.json";
 /// The directory of a checkpoint's tree that has the job's artifacts.

@@ -1,7 +1,7 @@
 //! Finds and lists the artifacts or checkpoints that a job has uploaded to the blob store.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
 };
 
@@ -13,7 +13,7 @@ use super::copy::Source;
 use super::entry::{Entry, Kind};
 use super::error::{Error, Result};
 use super::tree::{Selection, Store, Tree};
-use crate::api::{Api, BlobFilter, Consistency, blob::Scope};
+use crate::api::{Api, BlobFilter, Consistency, ErrorKind, blob::Scope};
 use drigs_core::model::{BlobHash, BlobKey, BlobKind, JobId, Timestamp};
 
 const CONCURRENT_TREES: usize = 8;
@@ -40,6 +40,8 @@ pub struct StoredFiles {
     pub stored_at: Option<Timestamp>,
     /// The uploads that a later attempt of the same task hides.
     earlier: Vec<(BlobKey, BlobHash)>,
+    /// The tasks with an upload that is not [complete](drigs_core::model::BlobRef::complete).
+    partial: BTreeSet<u32>,
 }
 
 /// A file, directory or symbolic link that a job has stored.
@@ -99,6 +101,8 @@ impl StoredFiles {
             is_current && node.is_none_or(|node| node == key.node)
         });
         let stored_at = trees.iter().map(|(key, _)| all[key].at).min();
+        let partial =
+            trees.iter().filter(|(key, _)| !all[key].complete).map(|(key, _)| key.task).collect();
         all.retain(|key, it| {
             kind == BlobKind::Artifacts
                 && key.attempt < latest_attempts[&key.task]
@@ -112,7 +116,55 @@ impl StoredFiles {
             is_array,
             stored_at,
             earlier,
+            partial,
         })
+    }
+
+    /// Like [`find`](Self::find) for artifacts, but returns the job's stored output files if it has no artifacts and the caller owns it.
+    ///
+    /// # Errors
+    /// As for [`find`](Self::find).
+    #[doc(hidden)]
+    pub async fn find_or_output(
+        api: &dyn Api,
+        filter: StoredFilter,
+        consistency: Consistency,
+    ) -> Result<StoredFiles> {
+        let found = StoredFiles::find(api, filter, consistency).await?;
+        if filter.kind != BlobKind::Artifacts || !found.trees.is_empty() {
+            return Ok(found);
+        }
+        let output = StoredFiles::find_output(api, filter, consistency).await?;
+        Ok(output.and_then(StoredFiles::only_complete).unwrap_or(found))
+    }
+
+    /// Returns the stored output files that match `filter`, whatever its kind, if there are any and the caller may read them.
+    ///
+    /// # Errors
+    /// The cluster is unreachable.
+    #[doc(hidden)]
+    pub async fn find_output(
+        api: &dyn Api,
+        filter: StoredFilter,
+        consistency: Consistency,
+    ) -> Result<Option<StoredFiles>> {
+        let filter = StoredFilter { kind: BlobKind::Output, ..filter };
+        match StoredFiles::find(api, filter, consistency).await {
+            // An older controller does not know the kind.
+            Err(Error::Store(error))
+                if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied) =>
+            {
+                Ok(None)
+            }
+            found => found.map(|it| Some(it).filter(|it| !it.trees.is_empty())),
+        }
+    }
+
+    /// Leaves out the tasks of which only some output files are stored. Returns `None` if that leaves nothing.
+    #[doc(hidden)]
+    pub fn only_complete(mut self) -> Option<StoredFiles> {
+        self.trees.retain(|(key, _)| !self.partial.contains(&key.task));
+        Some(self).filter(|it| !it.trees.is_empty())
     }
 
     /// Returns a note if an earlier attempt has stored other artifacts than the selected one.
@@ -160,7 +212,7 @@ impl StoredFiles {
                 "synced checkpoint",
                 "a job submitted with --checkpoint-sync uploads each complete checkpoint that it writes to $DRIGS_CHECKPOINT_DIR",
             ),
-            BlobKind::Artifacts | BlobKind::Log => (
+            BlobKind::Artifacts | BlobKind::Log | BlobKind::Output => (
                 "artifacts",
                 "a job submitted with --artifacts PATH uploads the files at PATH when it ends",
             ),
@@ -175,7 +227,8 @@ impl StoredFiles {
         let lists = self.open().map_ok(move |(key, tree)| {
             let path = path.clone();
             let entries = tree.entries().try_filter_map(move |listed| {
-                let is_selected = listed.entry.path.starts_with(&path);
+                let is_selected = listed.entry.path.starts_with(&path)
+                    && listed.entry.path != Path::new(super::snapshot::OUTPUT_MANIFEST);
                 future::ok(is_selected.then(|| Artifact::new(key, &listed.entry)))
             });
             entries.boxed()
@@ -221,7 +274,14 @@ impl StoredFiles {
         let (store, trees) = (self.store.clone(), self.trees_of(task).to_vec());
         let named = self.filter.task.or(self.is_array.then_some(task));
         let filter = StoredFilter { task: named, ..self.filter };
-        let files = StoredFiles { store, filter, trees, earlier: Vec::new(), ..*self };
+        let files = StoredFiles {
+            store,
+            filter,
+            trees,
+            earlier: Vec::new(),
+            partial: BTreeSet::new(),
+            ..*self
+        };
         match files.require_any() {
             Ok(()) => files.sources_with(path.to_owned(), 1).collect().await,
             Err(error) => vec![Err(error)],

@@ -72,6 +72,13 @@ impl Draft {
         self.resolve_notifications(&mut spec);
         self.resolve_context(&mut spec, context)?;
         self.resolve_project(&mut spec, context)?;
+        // The snapshots of such a job have only its working directory, so `$DRIGS_CHECKPOINT_DIR` must be in there.
+        if spec.remote().resumable && self.remote.checkpoint_sync == Some(true) {
+            spec.checkpoint
+                .get_or_insert_default()
+                .dir
+                .get_or_insert_with(|| String::from("checkpoints"));
+        }
         if let Some(enabled) = self.checkpoint.enabled {
             spec.checkpoint = enabled.then(|| spec.checkpoint.take().unwrap_or_default());
         }

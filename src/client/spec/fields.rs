@@ -385,7 +385,12 @@ job_fields! {
             .node_key("discard_output", Kind::Bool, Node::boolean)
             .write_some(|spec| spec.remote().discard_output.then_some(json!(true)))
             .apply(set_discard_output);
-        /// Wait for a job and download its artifacts, by default into inputs/JOB (repeatable).
+        /// Let every retry continue from the files that the job has written in its working directory, of which snapshots are stored.
+        resumable: Option<bool> => flag(DATA, "--resumable", value::switch)
+            .node_key("resumable", Kind::Bool, Node::boolean)
+            .write_some(|spec| spec.remote().resumable.then_some(json!(true)))
+            .apply(set_resumable);
+        /// Wait for a job and download its artifacts, or else its output files, by default into inputs/JOB (repeatable).
         inputs: Vec<Input> => repeated_flag(DATA, "--input JOB[:PATH][=DIR]", remote::input)
             .list_key("inputs", Kind::TextList, remote::input)
             .write_some(|spec| remote::text_list(&spec.remote().inputs))
@@ -393,7 +398,7 @@ job_fields! {
         /// Upload the checkpoint directory after each save, and restore it on the next worker.
         checkpoint_sync: Option<bool> => flag(DATA, "--checkpoint-sync", value::switch)
             .node_key("checkpoint.sync", Kind::Bool, Node::boolean)
-            .write_some(|spec| spec.remote().checkpoint_sync.then_some(json!(true)))
+            .write_some(|spec| (spec.remote().checkpoint_sync && !spec.remote().resumable).then_some(json!(true)))
             .apply(set_checkpoint_sync);
         /// Secret from `drigs secret set` to pass as an environment variable (repeatable).
         secrets: Vec<String> => repeated_flag(DATA, "--secret NAME", value::text)
@@ -563,6 +568,13 @@ fn read_sweep(draft: &mut Draft, node: &Node) -> Result<(), InputError> {
 fn set_discard_output(spec: &mut JobSpec, enabled: bool) {
     if enabled {
         spec.remote_mut().discard_output = true;
+    }
+}
+
+fn set_resumable(spec: &mut JobSpec, enabled: bool) {
+    set_checkpoint_sync(spec, enabled);
+    if enabled {
+        spec.remote_mut().resumable = true;
     }
 }
 

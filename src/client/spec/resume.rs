@@ -1,4 +1,4 @@
-//! Decides what a [`Rerun`] does with the checkpoints of the original.
+//! Decides what a [`Rerun`] does with the checkpoints and the output files of the original.
 
 use std::sync::Arc;
 
@@ -8,10 +8,13 @@ use super::Rerun;
 use crate::api::{
     Api, ApiError, BlobFilter, Consistency, ErrorKind,
     blob::{ChunkStore, Scope},
+    output_files::{AttemptOutput, OutputFilter, OutputPlace, OutputReport, choose_attempt},
 };
 use crate::blob::{self, Kind, Tree};
+use drigs_core::level::OUTPUT_FILES_LEVEL;
 use drigs_core::model::{
-    BlobHash, BlobKind, IndexSet, JobId, JobSpec, Resume, submit_context::REDACTED,
+    BlobHash, BlobKind, IndexSet, JobId, JobSpec, Resume, ResumeOutput, WorkerName,
+    submit_context::REDACTED,
 };
 
 const CONCURRENT_READS: usize = 8;
@@ -23,6 +26,8 @@ pub struct Checkpoints {
     tasks: IndexSet,
     /// Those that have saved a file in their checkpoint directory. The others have stored only artifacts and results.
     saved: IndexSet,
+    /// `None` if the rerun does not resume, or the cluster is too old to say.
+    output: Option<OutputReport>,
 }
 
 impl Checkpoints {
@@ -61,7 +66,13 @@ impl Checkpoints {
                 Err(_) => break,
             }
         }
-        Ok(Checkpoints { source: Resume { job, task }, tasks, saved })
+        let mut output = None;
+        if resumes && api.cluster().await?.feature_level >= OUTPUT_FILES_LEVEL {
+            output = Some(
+                api.output_files(OutputFilter { job, task, ..OutputFilter::default() }).await?,
+            );
+        }
+        Ok(Checkpoints { source: Resume { job, task }, tasks, saved, output })
     }
 
     /// Returns the note for a rerun that does not resume.
@@ -74,45 +85,177 @@ impl Checkpoints {
         })
     }
 
-    /// Makes `spec` continue from the checkpoints. Returns warnings about the tasks that have none.
+    /// Makes `spec` continue from the checkpoints and output files. Returns warnings.
     ///
     /// # Errors
-    /// No task has a checkpoint, or the new tasks do not correspond to the original's.
+    /// There is nothing to continue from, or the new tasks do not correspond to the original's.
     pub fn resume(&self, rerun: Rerun<'_>, spec: &mut JobSpec) -> Result<Vec<String>, ApiError> {
+        self.resume_with(rerun, ResumeOutput::default(), spec)
+    }
+
+    /// Like [`Self::resume`], with the user's choices.
+    ///
+    /// # Errors
+    /// As for [`Self::resume`], or the user must choose an attempt.
+    #[doc(hidden)]
+    pub fn resume_with(
+        &self,
+        rerun: Rerun<'_>,
+        choices: ResumeOutput,
+        spec: &mut JobSpec,
+    ) -> Result<Vec<String>, ApiError> {
         let (source, original) = (self.source, rerun.original);
-        let refuse = |message| Err(ApiError::new(ErrorKind::Invalid, message));
-        if !original.remote().checkpoint_sync {
-            let remedy = match original.checkpoint.as_ref().and_then(|it| it.dir.as_ref()) {
-                Some(dir) => format!(
-                    "to continue in its directory, replace --resume by --checkpoint-dir {dir}"
-                ),
-                None => String::from("to start again, replace --resume by --checkpoint-sync"),
-            };
-            return refuse(format!(
-                "job {source} ran without --checkpoint-sync, so it stored no checkpoint; {remedy}"
-            ));
-        }
-        if self.tasks.is_empty() {
-            return refuse(format!(
-                "job {source} has no stored checkpoint: it saved none, or its data has expired or was deleted; to start again, leave out --resume"
-            ));
+        let is_synced = original.remote().checkpoint_sync;
+        if let Some(dir) =
+            original.checkpoint.as_ref().and_then(|it| it.dir.as_ref()).filter(|_| !is_synced)
+        {
+            return Err(refusal(format!(
+                "job {source} ran without --checkpoint-sync, so it stored no checkpoint; to continue in its directory, replace --resume by --checkpoint-dir {dir}"
+            )));
         }
         let task = source.task.or(original.indices().first().filter(|_| original.tasks() == 1));
         if task.is_none() && varying(original) != varying(spec) {
-            return refuse(format!(
-                "--resume continues each task from its own checkpoint, but --sweep changes which tasks there are; give each new parameter one value, or resume one task, such as {source}.0"
-            ));
+            return Err(refusal(format!(
+                "--resume continues each task from its own files, but --sweep changes which tasks there are; give each new parameter one value, or resume one task, such as {source}.0"
+            )));
         }
+        if choices != ResumeOutput::default() && self.output.is_none() {
+            return Err(refusal(format!(
+                "--attempt and --prefer-upload need feature level {OUTPUT_FILES_LEVEL}: upgrade all controllers"
+            )));
+        }
+        let entries = self.output.as_ref().map_or(&[][..], |it| &it.attempts);
+        if !is_synced
+            && !entries.is_empty()
+            && entries.iter().all(|it| it.place == OutputPlace::Shared)
+        {
+            return self.repeat_in_place(entries, task, spec);
+        }
+        let warnings = match self.tasks.is_empty() {
+            true => self.check_output(original, task, choices)?,
+            false => self.check_snapshots(original, task, choices, spec)?,
+        };
         spec.remote_mut().resume = Some(Resume { job: source.job, task });
-        let others = spec.indices().without(&self.tasks);
-        let mut warnings = Vec::new();
-        if task.is_none() && !others.is_empty() {
+        spec.remote_mut().resume_output = self.output.as_ref().map(|_| choices);
+        Ok(warnings)
+    }
+
+    /// Makes `spec` run where the original ran in a directory that DRIGS did not make, because its files are still there.
+    fn repeat_in_place(
+        &self,
+        entries: &[AttemptOutput],
+        task: Option<u32>,
+        spec: &mut JobSpec,
+    ) -> Result<Vec<String>, ApiError> {
+        let last = entries.last().expect("checked by the caller");
+        let (source, dir) = (self.source, last.detail.as_deref().unwrap_or_default());
+        let is_one_worker = entries.iter().all(|it| it.worker == last.worker)
+            && self.output.as_ref().is_some_and(|it| it.more == 0);
+        if spec.has_files() || (task.is_none() && !is_one_worker) {
+            return Err(refusal(format!(
+                "job {source} ran in `{dir}` on its workers, not in a directory that DRIGS made, so its files cannot be moved; run the command there again, without --resume"
+            )));
+        }
+        let nodes = entries.iter().filter(|it| it.attempt == last.attempt);
+        spec.batch_mut().nodes.required =
+            nodes.map(|it| WorkerName::from(it.worker.as_str())).collect();
+        Ok(vec![format!(
+            "job {source} ran in `{dir}` on {}, so the new job runs there too, with the files as they are now",
+            last.worker
+        )])
+    }
+
+    /// Checks a resume of an original without snapshots. Of an array, the leader checks each task later.
+    fn check_output(
+        &self,
+        original: &JobSpec,
+        task: Option<u32>,
+        choices: ResumeOutput,
+    ) -> Result<Vec<String>, ApiError> {
+        let source = self.source;
+        let nothing = |cause: &str| {
+            let what = if original.remote().checkpoint_sync {
+                "no stored checkpoint"
+            } else {
+                "nothing to continue from"
+            };
+            refusal(format!("job {source} has {what}: {cause}; to start again, leave out --resume"))
+        };
+        let Some(OutputReport { attempts, more }) = &self.output else {
+            return Err(match original.remote().checkpoint_sync {
+                true => nothing("it saved none, or its data has expired or was deleted"),
+                false => refusal(format!(
+                    "job {source} ran without --checkpoint-sync, and resuming from its output files needs feature level {OUTPUT_FILES_LEVEL}: upgrade all controllers"
+                )),
+            });
+        };
+        if task.is_none() && (*more > 0 || attempts.iter().any(AttemptOutput::may_have_files)) {
+            return Ok(Vec::new());
+        }
+        if attempts.is_empty() {
+            let earlier =
+                original.remote().resume.map(|it| format!(", so resume job {it} instead"));
+            return Err(nothing(&format!("it has not started{}", earlier.unwrap_or_default())));
+        }
+        let number = match choices.attempt {
+            Some(number) => Some(number),
+            None => choose_attempt(attempts).map_err(refusal)?,
+        };
+        let chosen = Vec::from_iter(attempts.iter().filter(|it| Some(it.attempt.number) == number));
+        let may_use_artifacts = !original.remote().artifacts.is_empty();
+        if let Some(gone) =
+            chosen.iter().find(|it| it.place == OutputPlace::Deleted && !may_use_artifacts)
+        {
+            return Err(nothing(&format!(
+                "its output files are {}",
+                gone.describe(&|_| String::new())
+            )));
+        }
+        if *more == 0
+            && !chosen.iter().any(|it| it.may_have_files() || it.place == OutputPlace::Deleted)
+        {
+            let attempt = number.map_or(String::from("it"), |it| format!("attempt {it}"));
+            return Err(nothing(&format!("{attempt} left no output files")));
+        }
+        let wait = chosen.iter().find_map(|it| match it.place {
+            OutputPlace::Away => Some(format!(
+                "the new job waits for the output files, because {}",
+                it.detail.as_deref()?
+            )),
+            _ => it
+                .is_running
+                .then(|| format!("the new job waits until attempt {} has ended", it.attempt)),
+        });
+        Ok(Vec::from_iter(wait))
+    }
+
+    /// Checks a resume of an original that has snapshots.
+    fn check_snapshots(
+        &self,
+        original: &JobSpec,
+        task: Option<u32>,
+        choices: ResumeOutput,
+        spec: &JobSpec,
+    ) -> Result<Vec<String>, ApiError> {
+        let (source, is_resumable) = (self.source, original.remote().resumable);
+        if is_resumable != spec.remote().resumable || !spec.remote().checkpoint_sync {
+            return Err(refusal(format!(
+                "--resume reads the snapshots of job {source}, so --resumable and --checkpoint-sync must stay as they were"
+            )));
+        }
+        if choices.attempt.is_some() {
+            return Err(refusal(format!(
+                "each attempt of job {source} continued the one before, so only the last can be resumed; leave out --attempt"
+            )));
+        }
+        let (others, mut warnings) = (spec.indices().without(&self.tasks), Vec::new());
+        if task.is_none() && !others.is_empty() && !is_resumable {
             warnings.push(format!(
                 "these tasks have no checkpoint, and start from the beginning: {others}"
             ));
         }
         let unsaved = self.tasks.without(&self.saved);
-        if !unsaved.is_empty() {
+        if !unsaved.is_empty() && self.output.is_none() {
             let which = task.map_or(format!(" in the tasks {unsaved}"), |_| String::new());
             warnings.push(format!(
                 "job {source} saved nothing in $DRIGS_CHECKPOINT_DIR{which}; only artifacts and results are restored, so training may start from the beginning"
@@ -120,6 +263,10 @@ impl Checkpoints {
         }
         Ok(warnings)
     }
+}
+
+fn refusal(message: String) -> ApiError {
+    ApiError::new(ErrorKind::Invalid, message)
 }
 
 /// Returns `task` if its snapshot has a checkpoint file. DRIGS stores artifacts and results under names that start with `.drigs-`.

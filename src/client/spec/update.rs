@@ -27,6 +27,9 @@ pub struct UpdateDraft {
     /// Workers on which no further task may start: gpu1,gpu2, `gpu[1-4]` or `none`
     #[arg(short = 'x', long, value_name = "WORKERS")]
     pub exclude: Option<String>,
+    /// File or directory to add to the artifacts (repeatable). It also works for a finished job, while its worker has the files
+    #[arg(long, value_name = "PATH", value_parser = super::remote::relative_path)]
+    pub artifacts: Vec<String>,
 
     /// Queue (partition) to move the job to
     #[arg(short = 'p', long, alias = "partition", value_name = "QUEUE", help_heading = WAITING)]
@@ -116,6 +119,7 @@ impl UpdateDraft {
                 dependencies,
             )?,
             resources: self.resources(syntax)?,
+            artifacts: self.artifacts.clone(),
             ..JobUpdate::default()
         })
     }

@@ -14,7 +14,8 @@ use drigs_client::api::{
     Submitted,
 };
 use drigs_core::model::{
-    Readers, Role, Sort as _, Timestamp, TokenName, UserName, submit_context, text::shorten,
+    BlobKind, Readers, Role, Sort as _, Timestamp, TokenName, UserName, submit_context,
+    text::shorten,
 };
 
 /// An authenticated client.
@@ -143,6 +144,11 @@ impl Access {
                 "job {id} belongs to {owner}: the role {needed} is required to {action} of other users"
             );
             match call {
+                Call::ListBlobs { filter, .. }
+                    if filter.kind == Some(BlobKind::Output) && owner != user =>
+                {
+                    return denied(refusal);
+                }
                 Call::ListBlobs { .. } if job.is_readable_by(user) => {}
                 Call::ListBlobs { .. } => {
                     return denied(format!("{refusal}. {}", privacy::remedy(&job, user)));

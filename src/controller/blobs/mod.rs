@@ -18,6 +18,7 @@ mod config;
 mod directory;
 mod grants;
 mod index;
+mod late;
 mod listings;
 mod maintenance;
 mod membership;

@@ -1,4 +1,4 @@
-//! The files that DRIGS adds to a job's trees and that can hold its variables or secrets. The job's
+//! The files of a job's trees that its owner has not named, or that can hold its variables or secrets. The job's
 //! [readers](drigs_core::model::Readers) do not get them.
 
 use std::path::{Path, PathBuf};
@@ -15,6 +15,8 @@ pub struct PrivateFiles {
     has_results: bool,
     /// The paths that the job's submitted script can have in the tree.
     scripts: Vec<PathBuf>,
+    /// Set for a tree of files that the owner has not named. Only those below these directories are not private.
+    named: Option<Vec<PathBuf>>,
 }
 
 impl PrivateFiles {
@@ -28,7 +30,19 @@ impl PrivateFiles {
         let artifact = script_below(spec, "").filter(|it| !is_named(it));
         match kind {
             BlobKind::Artifacts => {
-                PrivateFiles { has_results: false, scripts: Vec::from_iter(artifact) }
+                PrivateFiles { scripts: Vec::from_iter(artifact), ..PrivateFiles::default() }
+            }
+            BlobKind::Output => PrivateFiles { named: Some(Vec::new()), ..PrivateFiles::default() },
+            BlobKind::Checkpoint if spec.remote().resumable => {
+                let dir = spec.checkpoint.iter().flat_map(|it| &it.dir);
+                let named = dir
+                    .chain(&spec.remote().artifacts)
+                    .filter_map(|it| relative_path(Path::new(it)).ok());
+                PrivateFiles {
+                    has_results: true,
+                    scripts: Vec::from_iter(artifact),
+                    named: Some(named.collect()),
+                }
             }
             BlobKind::Checkpoint => {
                 let own =
@@ -37,6 +51,7 @@ impl PrivateFiles {
                 PrivateFiles {
                     has_results: true,
                     scripts: own.into_iter().chain(artifact).collect(),
+                    named: None,
                 }
             }
             BlobKind::Files | BlobKind::Log => PrivateFiles::default(),
@@ -52,6 +67,7 @@ impl PrivateFiles {
             own.starts_with(b".drigs-") && own.ends_with(name) && path.parent() == script.parent()
         };
         (self.has_results && path.starts_with(SNAPSHOT_RESULTS))
+            || self.named.as_ref().is_some_and(|all| !all.iter().any(|it| path.starts_with(it)))
             || self.scripts.iter().any(|it| path == it || is_copy_of(it))
     }
 }

@@ -11,6 +11,7 @@ use super::{
     boards::Boards,
     config::StorageConfig,
     grants::{self, GrantedTrees},
+    late,
     maintenance::Maintenance,
     membership::{Handover, voters_after},
     metrics::StorageMetrics,
@@ -25,6 +26,7 @@ use crate::raft::NodeId;
 use crate::{
     auth::principal::Principal,
     calls::replica::{Replica, invalid, unavailable},
+    history::runs,
 };
 use drigs_client::api::{
     Answer, ApiError, BlobPage, ErrorKind, MemberAction,
@@ -38,8 +40,8 @@ use drigs_client::rpc::{
     account::current_user, blob::PeerClient, connector::Connector, dialer::Dialer,
 };
 use drigs_core::model::{
-    AttemptId, BlobChange, BlobCommit, BlobHash, BlobKey, BlobRef, Downloads, Epoch, GangCommit,
-    NodeTree, Problem, Role, Sort as _, TreeRef, UserName, WorkerId,
+    AttemptId, BlobChange, BlobCommit, BlobHash, BlobKey, BlobKind, BlobRef, Downloads, Epoch,
+    GangCommit, LateUpload, NodeTree, Problem, Role, Sort as _, TreeRef, UserName, WorkerId,
 };
 use drigs_core::scheduler::preparation;
 use drigs_core::state::{Command, State};
@@ -141,6 +143,21 @@ impl Storage {
         })
     }
 
+    /// Like [`Self::reader`], but the store also takes chunks.
+    pub(crate) fn writer(&self, owner: UserName) -> Result<Arc<dyn ChunkStore>, ApiError> {
+        late::store(&self.service()?.node, owner)
+    }
+
+    /// Records the tree `root` under `key`, for an attempt that may have ended. Call it on the leader.
+    pub(crate) async fn attach(
+        &self,
+        key: BlobKey,
+        root: BlobHash,
+        complete: bool,
+    ) -> Result<(), ApiError> {
+        self.service()?.attach(key, root, complete).await
+    }
+
     /// Checks on the leader that the files uploaded for a job or a dataset are stored durably and have the size that the client
     /// stated, which may be at most `limit`.
     pub async fn verify(
@@ -238,6 +255,9 @@ impl Service {
                 .put(chunks, false)
                 .await
                 .map(|()| Response::Done),
+            Request::Get { scope: Scope::Output { .. }, .. } => {
+                Err(ApiError::new(ErrorKind::Denied, "output files can only be written"))
+            }
             Request::Get { scope, hash } => {
                 self.read_chunk(principal, scope, hash).boxed().await.map(Response::Chunk)
             }
@@ -327,12 +347,25 @@ impl Service {
         change: fn(BlobCommit) -> BlobChange,
     ) -> Result<Response, ApiError> {
         let Commit { worker, attempt, kind, root, sequence, complete } = commit;
+        if kind == BlobKind::Output {
+            let node = late::node_of(&self.node, worker, attempt).await?;
+            let key = BlobKey::new(kind, attempt, node);
+            return self.attach(key, root, complete).await.map(|()| Response::Done);
+        }
         let (worker, epoch, owner) = self.assignment(worker, attempt).await?;
         let verified = verify(&self.node, &owner, root).await?;
         let (tree, gc_epoch) = (verified.tree, verified.epoch);
         let commit =
             BlobCommit { attempt, worker, epoch, kind, tree, sequence, complete, gc_epoch };
         self.propose(change(commit), vec![verified]).await
+    }
+
+    async fn attach(&self, key: BlobKey, root: BlobHash, complete: bool) -> Result<(), ApiError> {
+        let job = runs::job(&self.node.peers.replica.raft, key.job).await?;
+        let verified = verify(&self.node, &job.user, root).await?;
+        let (tree, gc_epoch, array) = (verified.tree, verified.epoch, job.spec.array.is_some());
+        let upload = LateUpload { key, owner: job.user, tree, complete, array, gc_epoch };
+        self.propose(BlobChange::Attach(upload), vec![verified]).await.map(drop)
     }
 
     async fn commit_gang(&self, commit: GangRoots) -> Result<Response, ApiError> {
@@ -516,6 +549,11 @@ impl Service {
             Scope::Attempt { worker, attempt } => {
                 principal.require_acts_for(worker)?;
                 Ok(self.assignment(worker, attempt).await?.2)
+            }
+            Scope::Output { worker, attempt } => {
+                principal.require_acts_for(worker)?;
+                late::node_of(&self.node, worker, attempt).boxed().await?;
+                Ok(runs::job(&self.node.peers.replica.raft, attempt.task.job).boxed().await?.user)
             }
             Scope::Dataset { worker, attempt, index } => {
                 principal.require_acts_for(worker)?;

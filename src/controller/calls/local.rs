@@ -34,6 +34,7 @@ use crate::{
     machines::Autopilot,
     monitoring::{problems, resource_problems},
     notify::Notifications,
+    output_files::OutputFiles,
     secrets::Secrets,
     workers::hub::Sessions,
 };
@@ -51,6 +52,8 @@ pub struct LocalApi {
     pub events: EventFeed,
     /// Set if the controller is managed.
     pub autopilot: OnceLock<Arc<Autopilot>>,
+    /// Set if the controller stores job data.
+    pub(crate) output_files: OnceLock<Arc<OutputFiles>>,
     sessions: Arc<Sessions>,
     secrets: Secrets,
     notifications: Notifications,
@@ -85,6 +88,7 @@ impl LocalApi {
             secrets,
             service_registry: Arc::default(),
             autopilot: OnceLock::new(),
+            output_files: OnceLock::new(),
             changes: Changes {
                 replica: replica.clone(),
                 sessions: sessions.clone(),
@@ -106,6 +110,10 @@ impl LocalApi {
             replica,
             sessions,
         })
+    }
+
+    fn output_files(&self) -> Result<&Arc<OutputFiles>, ApiError> {
+        self.output_files.get().ok_or_else(drigs_client::api::blob::unsupported)
     }
 
     #[deny(
@@ -183,6 +191,12 @@ impl LocalApi {
             Call::ListStorageUsage { .. } => Reply::ListStorageUsage(raft.read(blobs::usage)),
             Call::PreviewRetention { retention } => {
                 Reply::PreviewRetention(blobs::preview_retention(replica, retention))
+            }
+            Call::ListOutput { filter } => {
+                Reply::ListOutput(Box::pin(self.output_files()?.list(filter)).await?)
+            }
+            Call::StoreOutput { request } => {
+                Reply::StoreOutput(Box::pin(self.output_files()?.request(request)).await?)
             }
             Call::ListSecrets { owner, .. } => Reply::ListSecrets(self.secrets.list(&owner.user)),
             Call::SetSecret { owner, name, value } => {

@@ -24,6 +24,7 @@ use crate::{
     },
     machines::Autopilot,
     monitoring::metrics::Metrics,
+    output_files::OutputFiles,
     secrets::Secrets,
     workers::{
         fencing::Fencer,
@@ -119,7 +120,8 @@ impl ControllerServices {
             move || clock.now()
         });
         let replica = Replica { raft: raft.clone(), terms: terms.clone(), clock: clock.clone() };
-        if storage.is_some() {
+        let has_storage = storage.is_some();
+        if has_storage {
             let preparing = preparer::run(replica.clone(), planner.clone(), sessions.clone());
             drigs_client::spawn(stopping.clone().run_until_cancelled_owned(preparing));
         }
@@ -152,6 +154,13 @@ impl ControllerServices {
         );
         let dialer = Dialer::new(connector.clone(), Vec::new(), secret.as_deref()).ok();
         let relay = Relay::new(raft.clone(), admission.clone(), dialer.clone());
+        if has_storage {
+            let files = OutputFiles::new(replica.clone(), relay.clone(), storage.clone());
+            drigs_client::spawn(
+                stopping.clone().run_until_cancelled_owned(files.clone().serve_waiting_jobs()),
+            );
+            let _ = local.output_files.set(files);
+        }
         let router = Arc::new(Router::new(local.clone(), secret, connector));
         let clients = Arc::new(ClientAdmission::new(
             admission.clone(),

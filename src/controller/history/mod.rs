@@ -7,6 +7,7 @@ pub(crate) mod job_metrics;
 pub(crate) mod live_results;
 pub(crate) mod meter;
 pub(crate) mod recorder;
+pub(crate) mod runs;
 pub(crate) mod usage;
 pub(crate) mod utilization;
 

@@ -230,7 +230,7 @@ impl SelectQuery {
         };
         let filter =
             StoredFilter { job: target.job(), kind, task: task.or(target.index()), attempt, node };
-        let stored = StoredFiles::find(api, filter, Consistency::default()).await?;
+        let stored = StoredFiles::find_or_output(api, filter, Consistency::default()).await?;
         let mut warnings = Vec::from_iter(stored.earlier_attempts());
         // With checkpoint sync, artifacts continue across attempts. They can outlive the job's record.
         if !warnings.is_empty()

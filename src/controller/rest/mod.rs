@@ -18,6 +18,7 @@ mod legacy_agents;
 mod logs;
 mod metrics;
 mod number;
+mod output_files;
 mod parameters;
 mod problem;
 mod project;
@@ -139,6 +140,7 @@ fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
         .routes(routes!(files::upload))
         .routes(routes!(artifacts::list))
         .routes(routes!(artifacts::download))
+        .routes(routes!(output_files::list))
         .merge(secrets::routes())
         .merge(datasets::routes())
         .merge(destinations::routes())

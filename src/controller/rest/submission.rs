@@ -176,9 +176,14 @@ pub(super) async fn submit_batch(
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct RerunQuery {
-    /// Continue from the original's checkpoint, artifacts and results.
+    /// Continue from the original's output files and checkpoint.
     #[serde(default)]
     resume: bool,
+    /// With `resume`, the attempt to continue, if several have left output files.
+    attempt: Option<u32>,
+    /// With `resume`, use the uploaded version of a file that the original has changed too.
+    #[serde(default)]
+    prefer_upload: bool,
 }
 
 /// Submit one of your jobs again, or one of its tasks, with the same files, versions and settings.
@@ -194,7 +199,7 @@ pub(super) async fn rerun(
     Caller(api): Caller,
     Target(target): Target,
     Params(mut query): Params<SubmitQuery>,
-    Params(RerunQuery { resume }): Params<RerunQuery>,
+    Params(RerunQuery { resume, attempt, prefer_upload }): Params<RerunQuery>,
     headers: HeaderMap,
     body: Payload,
 ) -> Result<(StatusCode, Json<Accepted>), Problem> {
@@ -219,7 +224,8 @@ pub(super) async fn rerun(
     let mut spec = draft.finish(&context()).map_err(invalid)?;
     rerun.complete(&mut spec).map_err(invalid)?;
     if resume {
-        warnings.extend(stored.resume(rerun, &mut spec)?);
+        let choices = drigs_core::model::ResumeOutput { attempt, prefers_upload: prefer_upload };
+        warnings.extend(stored.resume_with(rerun, choices, &mut spec)?);
     }
     if let Some(path) = rerun.script_path(&spec)
         && (has_new_files || !spec.has_files())

@@ -82,6 +82,7 @@ impl From<Change> for UpdateDraft {
             priority: change.priority.map(|it| it.0),
             max_running: change.max_running.map(scalar),
             array: None,
+            artifacts: Vec::new(),
             exclude: change.exclude.map(list),
             queue: change.queue,
             dependencies: change.depends_on.map(list),

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use drigs_core::level::COMPACT_JOBS;
 use drigs_core::model::{
     BlobRef, Blockers, DependencyKind, Destination, FirstFailure, GpuFaults, Hold, IndexSet, Job,
-    JobId, JobSpec, Millis, Notification, Notified, PastUsage, Queue, Refusals, Secret, Sleep,
-    Task, Timestamp, Token, UserName, Worker, is_default,
+    JobId, JobSpec, Millis, Notification, Notified, OutputState, PastUsage, Queue, Refusals,
+    Secret, Sleep, Task, Timestamp, Token, UserName, Worker, is_default,
 };
 use drigs_core::state::KeyUse;
 
@@ -145,6 +145,8 @@ struct ShortJob {
     warning: Option<Arc<String>>,
     #[serde(default, skip_serializing_if = "is_default")]
     sleep: Option<Arc<Sleep>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    output: Option<Arc<OutputState>>,
 }
 
 mod shared_spec {

@@ -59,12 +59,6 @@ enum Origin<'a> {
     Peer,
 }
 
-/// Where the requested node of an attempt is.
-enum Workers {
-    One(Uuid),
-    AnyOf(Vec<Uuid>),
-}
-
 /// Time allowed for a worker to connect back to this controller after it is asked to open a stream.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval at which the relay checks that the attempt behind an open stream is still running.
@@ -104,29 +98,7 @@ impl Relay {
         request: &StreamRequest,
         origin: Origin<'_>,
     ) -> Result<Duplex, ApiError> {
-        let (workers, owner) = match self.authorize(request, origin.client()).await? {
-            (Workers::One(worker), owner) => {
-                return self.establish_with(worker, owner, request, origin).await;
-            }
-            (Workers::AnyOf(workers), owner) => (workers, owner),
-        };
-        for worker in workers {
-            match self.establish_with(worker, owner.clone(), request, origin).await {
-                Err(error)
-                    if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Unavailable) => {}
-                result => return result,
-            }
-        }
-        Err(directories::nowhere(request.attempt))
-    }
-
-    async fn establish_with(
-        &self,
-        worker: Uuid,
-        owner: Option<String>,
-        request: &StreamRequest,
-        origin: Origin<'_>,
-    ) -> Result<Duplex, ApiError> {
+        let (worker, owner) = self.authorize(request, origin.client()).await?;
         let client = origin.client();
         let permit =
             self.limits.acquire(client.and_then(Principal::user), worker, &request.target)?;
@@ -155,7 +127,7 @@ impl Relay {
         &self,
         StreamRequest { attempt: id, node, target }: &StreamRequest,
         client: Option<&Principal>,
-    ) -> Result<(Workers, Option<String>), ApiError> {
+    ) -> Result<(Uuid, Option<String>), ApiError> {
         client.map(Principal::check).transpose()?;
         // A job can always reach its own nodes, so that its steps keep working when its owner's tokens expire.
         let client = client.filter(|client| !client.is_attempt(*id));
@@ -169,24 +141,24 @@ impl Relay {
             let message = format!("job {job} has no node {node}; its last node is {last}");
             ApiError::new(ErrorKind::NotFound, message)
         };
-        if let StreamTarget::Files(_) = target {
+        if target.is_on_disk() {
             let (owner, attempt) = directories::find(&self.raft, *id).await?;
             check_owner(&owner)?;
             let Some(attempt) = attempt else {
-                let workers = self.raft.read(|state| directories::candidates(state, *id))?;
-                return Ok((Workers::AnyOf(workers), Some(owner.to_string())));
+                let worker = directories::earlier_worker(&self.raft, *id, *node).await?;
+                return Ok((worker, Some(owner.to_string())));
             };
             let part =
                 attempt.parts.get(*node as usize).ok_or_else(|| no_node(attempt.parts.len()))?;
             let worker = self.raft.read(|state| directories::worker(state, *id, &attempt, part))?;
             let owner = (part.status != PartStatus::Assigned).then(|| owner.to_string());
-            return Ok((Workers::One(worker), owner));
+            return Ok((worker, owner));
         }
         let attempt = attempts::find(&self.raft, *id).await?;
         check_owner(&attempt.owner)?;
         let worker =
             attempt.workers.get(*node as usize).ok_or_else(|| no_node(attempt.workers.len()))?;
-        Ok((Workers::One(worker.ok_or_else(|| attempts::ended(*id))?), None))
+        Ok((worker.ok_or_else(|| attempts::ended(*id))?, None))
     }
 
     /// Opens the stream through another controller. Returns `None` if none of them can reach the worker.
@@ -293,7 +265,7 @@ async fn supervise(
     tokio::select! {
         () = stream.released() => return,
         Some(error) = revoked.next() => stream.abort(error),
-        () = ended, if !matches!(request.target, StreamTarget::Files(_)) => stream.abort(attempts::ended(request.attempt)),
+        () = ended, if !request.target.is_on_disk() => stream.abort(attempts::ended(request.attempt)),
     }
     stream.released().await;
 }
@@ -313,7 +285,7 @@ fn action(target: &StreamTarget) -> &'static str {
     match target {
         StreamTarget::Port(_) => "connect to ports of jobs",
         StreamTarget::Exec => "run commands in jobs",
-        StreamTarget::Files(_) => "read files of jobs",
+        StreamTarget::Files(_) | StreamTarget::Output(_) => "read files of jobs",
     }
 }
 

@@ -46,8 +46,8 @@ pub use self::check::remote::check_secret_name;
 pub use self::check::typos;
 pub use self::check::{SpecError, check_queue, check_token, check_user};
 pub use self::cluster::blob::{
-    BlobChange, BlobCommit, BlobHash, BlobKey, BlobKind, BlobRef, Downloads, GangCommit, InputTree,
-    NodeTree, TreeRef,
+    BlobChange, BlobCommit, BlobCopy, BlobHash, BlobKey, BlobKind, BlobRef, Downloads, GangCommit,
+    InputTree, LateUpload, NodeTree, TreeRef,
 };
 pub use self::cluster::cluster_event::{ClusterEvent, EventKind, Note};
 pub use self::cluster::dataset::{
@@ -87,7 +87,7 @@ pub use self::jobs::project::{
     DependencyFormat, Environment, GitHistory, GitState, GitTag, LockTool, PackageManager, Project,
 };
 pub use self::jobs::readers::Readers;
-pub use self::jobs::remote::{Input, Remote, Resume, Service};
+pub use self::jobs::remote::{Input, OutputState, Remote, Resume, ResumeOutput, Service};
 pub use self::jobs::sleep::Sleep;
 pub use self::jobs::spec::ShortSpec;
 pub use self::jobs::spec::{

@@ -119,7 +119,7 @@ impl State {
             if !self.may_take(input.job, &job.user) {
                 return Err(Rejection::InputOfOthers(input.job));
             }
-            let found = self.input_blobs(input)?;
+            let found = self.input_blobs(input, &job.user)?;
             if inputs.len() + found.len() > Input::MAX_TREES {
                 return Err(Rejection::TooManyInputs(Input::MAX_TREES));
             }
@@ -130,12 +130,40 @@ impl State {
                 directory: input.directory(key, blob),
             }));
         }
-        let mut checkpoints: Vec<_> = self.task_blobs(attempt.task, BlobKind::Checkpoint).collect();
-        checkpoints.order_by_key(|(key, _)| (key.node != node, key.node));
+        let own_first = |mut blobs: Vec<(&BlobKey, &BlobRef)>| {
+            blobs.order_by_key(|(key, _)| (key.node != node, key.node));
+            Vec::from_iter(blobs.iter().map(|(_, blob)| blob.tree))
+        };
+        let checkpoints = Vec::from_iter(self.task_blobs(attempt.task, BlobKind::Checkpoint));
+        let copies = self.task_blobs(attempt.task, BlobKind::Output);
+        let (original, mut outputs): (Vec<_>, Vec<_>) = copies
+            .filter(|(key, _)| key.is_output_copy())
+            .partition(|(key, _)| key.node == BlobKey::ORIGINAL_FILES);
+        // Such a snapshot has everything that the task has kept of them.
+        if job.spec.remote().resumable && !checkpoints.is_empty() {
+            outputs.clear();
+        }
+        let left_by = job.output.as_ref().map(|it| &it.left_by);
         Ok(Downloads {
             inputs,
-            checkpoints: checkpoints.iter().map(|(_, blob)| blob.tree).collect(),
+            has_copied_checkpoints: checkpoints.iter().any(|(key, _)| key.attempt == 0),
+            checkpoints: own_first(checkpoints),
+            outputs: own_first(outputs),
+            original_files: original.first().map(|(_, blob)| blob.tree),
+            has_earlier_output: left_by.is_some_and(|it| it.contains(attempt.task.index)),
         })
+    }
+
+    /// Returns the unfinished jobs that [await](crate::model::OutputState::awaited) output files.
+    #[doc(hidden)]
+    pub fn awaiting_output(&self) -> impl Iterator<Item = JobId> + '_ {
+        self.indexes.awaiting_output.iter().copied()
+    }
+
+    /// Whether all data of `job` was deleted on request.
+    #[doc(hidden)]
+    pub fn is_data_deleted(&self, job: JobId) -> bool {
+        u32::try_from(job.0).is_ok_and(|it| self.counters.deleted_jobs.contains(it))
     }
 
     /// Returns the worker that uploaded the largest of a task's checkpoint and inputs, unless that is too small to matter. Of an
@@ -151,12 +179,17 @@ impl State {
         blobs.max_by_key(|it| it.tree.size).filter(|it| it.tree.size >= Bytes::from_mib(1))?.worker
     }
 
-    /// Returns the stored artifacts of another job that a job's `input` refers to. Fails if there are none.
+    /// Returns the stored artifacts or output files of another job that the `input` of a job of `user` refers to. Fails if there are none.
     pub(super) fn input_blobs(
         &self,
         input: &Input,
+        user: &UserName,
     ) -> Result<Vec<(&BlobKey, &BlobRef)>, Rejection> {
-        let found = self.latest_blobs(input.job, input.task, BlobKind::Artifacts);
+        let mut found = self.latest_blobs(input.job, input.task, BlobKind::Artifacts);
+        if self.blobs_of(input.job, Some(BlobKind::Artifacts)).next().is_none() {
+            found = self.latest_blobs(input.job, input.task, BlobKind::Output);
+            found.retain(|(key, blob)| !key.is_output_copy() && blob.owner == *user);
+        }
         if found.is_empty() { Err(Rejection::ArtifactsGone(input.job)) } else { Ok(found) }
     }
 }

@@ -396,6 +396,9 @@ impl Command {
             Command::SubmitJobWithFiles { submission, .. } => {
                 spec_level(&submission.spec).max(REMOTE_LEVEL)
             }
+            Command::ChangeBlobs(change) if change.is_about_output_files() => {
+                crate::level::OUTPUT_FILES_LEVEL
+            }
             Command::ChangeBlobs(BlobChange::CommitPart(_) | BlobChange::CommitGang(_)) => {
                 crate::level::COORDINATED_GANGS
             }
@@ -416,6 +419,9 @@ impl Command {
             Command::SetReader { .. } => RESUME_AND_GRANTS,
             Command::RecordExpiry { .. } => EXPIRY_EVENTS,
             Command::CancelInStates { .. } => CANCEL_BY_STATE,
+            Command::UpdateJob { update, .. } if !update.artifacts.is_empty() => {
+                crate::level::OUTPUT_FILES_LEVEL
+            }
             Command::UpdateJob { update, .. } if update.changes_description() => {
                 EXACT_RESULTS_LEVEL
             }
@@ -460,7 +466,8 @@ pub fn spec_level(spec: &JobSpec) -> u32 {
         (BATCH_LEVEL, spec.batch.is_some()),
         (PROJECTS_LEVEL, spec.project.is_some()),
         (RESUME_AND_GRANTS, spec.remote().resume.is_some() || spec.remote().optional_artifacts),
-        (crate::level::OUTPUT_FILES_LEVEL, spec.remote().discard_output),
+        (crate::level::OUTPUT_FILES_LEVEL, spec.remote().discard_output || spec.remote().resumable),
+        (crate::level::OUTPUT_FILES_LEVEL, spec.remote().resume_output.is_some()),
         (crate::level::OUTPUT_FILES_LEVEL, !spec.project().added_files.is_empty()),
         (SUBMODULES_LEVEL, spec.project().has_submodules()),
         (

@@ -81,6 +81,8 @@ pub(super) struct Indexes {
     pub kept_files_size: Bytes,
     /// For each job, the unfinished jobs that take its artifacts as input.
     pub consumers: BTreeMap<JobId, BTreeSet<JobId>>,
+    /// Unfinished jobs that wait until output files are stored.
+    pub awaiting_output: BTreeSet<JobId>,
     /// Unfinished jobs that wait for the workers that have their datasets, each with the end of that wait.
     pub data_waits: BTreeSet<(Timestamp, JobId)>,
     /// Unfinished jobs by service name.
@@ -236,6 +238,10 @@ impl Indexes {
         let Some(remote) = job.spec.remote.as_ref().filter(|_| !job.is_finished()) else { return };
         for input in &remote.inputs {
             toggle_in(&mut self.consumers, input.job, id, add);
+        }
+        if job.awaited_output().is_some() {
+            toggle(&mut self.awaiting_output, id, add);
+            remote.resume.inspect(|it| toggle_in(&mut self.consumers, it.job, id, add));
         }
         if let Some(service) = &remote.service {
             toggle_in(&mut self.services, service.name.clone(), id, add);

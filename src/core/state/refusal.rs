@@ -107,6 +107,14 @@ pub enum Conflict {
         "--resume: you have no stored checkpoint of {0}; a job stores them with --checkpoint-sync, and they expire with its other data"
     )]
     NoCheckpoint(Resume),
+    #[error("the data of job {0} was deleted")]
+    #[doc(hidden)]
+    DataDeleted(JobId),
+    #[error(
+        "task {0} runs on several nodes, or on a worker that needs an upgrade, so its artifacts cannot change now; repeat the command when it has ended"
+    )]
+    #[doc(hidden)]
+    FixedArtifacts(TaskId),
     #[error(
         "--resume would copy the checkpoints of more than {} tasks and nodes; select fewer tasks with --array",
         Resume::MAX_CHECKPOINTS

@@ -14,6 +14,7 @@ mod jobs;
 mod lifecycle;
 mod memory;
 mod notify;
+mod output_files;
 mod prefetch;
 mod readers;
 mod remote;

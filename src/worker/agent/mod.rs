@@ -109,14 +109,22 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
     let credential = Credential::load(&root, identity.uuid, token, connector)?;
     let dialer = credential.dialer(config.join.clone())?;
     let (disk, _monitor) = Disk::monitor(supervisor.dir().clone());
-    let mut agent = Agent {
-        streams: Listener::start(supervisor.dir().clone(), dialer.clone(), &identity),
-        renewal: Renewal::start(supervisor.dir().clone(), disk.clone(), dialer.clone(), &identity).context(
+    let renewal = Renewal::start(supervisor.dir().clone(), disk.clone(), dialer.clone(), &identity)
+        .context(
             "cannot start the worker: cannot write the lease renewal file in its data directory",
-        )?,
+        )?;
+    let runner = Runner::open(&config, &identity, supervisor, events, disk, &found).await?;
+    let mut agent = Agent {
+        streams: Listener::start(
+            runner.dir().clone(),
+            runner.transfers.output_service(),
+            dialer.clone(),
+            &identity,
+        ),
+        renewal,
         credential,
         dialer,
-        runner: Runner::open(&config, &identity, supervisor, events, disk, &found).await?,
+        runner,
         membership: Membership::new(root, identity),
         incarnation: Uuid::new_v4(),
         config,

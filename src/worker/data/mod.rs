@@ -8,6 +8,8 @@ pub mod contact;
 pub(crate) mod control;
 pub(crate) mod curves;
 pub(crate) mod datasets;
+pub(crate) mod earlier_path;
+pub mod handover;
 pub mod output;
 pub(crate) mod results;
 pub(crate) mod results_format;

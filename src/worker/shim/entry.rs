@@ -99,7 +99,12 @@ fn run_attempt(
             launch.scratch.shared_memory =
                 launch.scratch.shared_memory && !scratch::needs_host_shm(&launch);
             let mounted = reuse.shared_memory.set_private(launch.scratch.shared_memory);
+            let mount_files = |()| match launch.scratch.working_dir {
+                Some(_) => crate::data::earlier_path::mount(&dir, launch.working_dir.as_ref()),
+                None => Ok(()),
+            };
             mounted
+                .and_then(mount_files)
                 .map_err(StartError::runtime_dir)
                 .and_then(|()| Shim::start(context, &dir, launch, secrets, record))
                 .map_err(StartError::into_exit)

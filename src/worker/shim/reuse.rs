@@ -61,4 +61,5 @@ pub fn is_simple(launch: &Launch) -> bool {
         && launch.stdio.is_none()
         && launch.setup.is_none()
         && launch.hooks.is_empty()
+        && launch.scratch.working_dir.is_none()
 }

@@ -187,6 +187,16 @@ pub(crate) fn mount_read_only(path: &std::path::Path) -> io::Result<()> {
     mount(&path, libc::MS_BIND | libc::MS_REMOUNT | libc::MS_RDONLY | kept)
 }
 
+/// Makes the directory `source` also appear at `target`. Call it only after [`unshare_mounts`].
+pub(crate) fn bind(source: &std::path::Path, target: &std::path::Path) -> io::Result<()> {
+    let [source, target] =
+        [source, target].map(|it| CString::new(it.as_os_str().as_encoded_bytes()));
+    let (source, target, flags) = (source?, target?, libc::MS_BIND | libc::MS_REC);
+    // SAFETY: the paths outlive the call, and a bind mount takes no file system type or data.
+    check(unsafe { libc::mount(source.as_ptr(), target.as_ptr(), ptr::null(), flags, ptr::null()) })
+        .map(drop)
+}
+
 /// Mounts an empty tmpfs of `size` bytes, to which everyone can write. Call it only after [`unshare_mounts`].
 pub(crate) fn mount_tmpfs(path: &CStr, size: u64) -> io::Result<()> {
     mount_new(c"tmpfs", path, &format!("mode=1777,size={size}"))

@@ -1,7 +1,7 @@
 """Makes a history from a seed: how the program saves, where, on how many nodes, and what interrupts it."""
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 MAX_NODES = 3
 
@@ -15,6 +15,10 @@ class Place:
     # The directory's path in `drigs cp --checkpoint`.
     in_snapshot: str = ""
 
+    @property
+    def has_snapshots(self):
+        return bool(self.flags)
+
 
 PLACES = [
     Place("$DRIGS_CHECKPOINT_DIR", ("--checkpoint-sync",)),
@@ -22,6 +26,7 @@ PLACES = [
     Place("out", ("--checkpoint-sync", "--checkpoint-dir", "out", "--artifacts", "out")),
     Place("out", ("--checkpoint-sync", "--artifacts", "out"), ".drigs-artifacts/out/"),
 ]
+RESUMABLE, WITHOUT_FLAGS = Place("out", ("--resumable",), "out/"), Place("out", ())
 
 
 @dataclass(frozen=True)
@@ -54,6 +59,11 @@ class Style:
     def skips_partial_saves(self):
         return not self.overwrites and (self.marker != "none" or self.staging == "directory")
 
+    @property
+    def touches_other_ranks_files(self):
+        """Whether rank 0 renames or deletes what another has written. On separate disks, only snapshots repeat that."""
+        return self.is_sharded and (self.staging not in ("none", "file") or (self.keep > 0 and self.deleter == "rank 0"))
+
 
 @dataclass(frozen=True)
 class Interruption:
@@ -61,7 +71,7 @@ class Interruption:
 
     step: int
     # "kill" and "fail" end one rank, and "lose" a machine. "requeue" and "cancel" stop all ranks. After "preempt" they save once more,
-    # and with "finish" they succeed early. `rerun --resume` follows "cancel" and "finish".
+    # and with "finish" they succeed early. `rerun --resume` follows "cancel" and "finish", and all kinds in a job without flags.
     kind: str
     # While one rank is "writing", "between" the other ranks' writes and its own, "after" the save, or once that is "stored".
     moment: str
@@ -71,6 +81,10 @@ class Interruption:
     delay: float
     # The number of nodes of the next attempt.
     nodes: int
+    # Whether the user edits a file of the project before `rerun --resume`, which changes the later steps.
+    edits: bool = False
+    # Whether another user's job then fills all disks, before the job goes on.
+    fills_disks: bool = False
 
 
 @dataclass(frozen=True)
@@ -89,6 +103,32 @@ class History:
 
 
 def generate(seed):
+    history, rng = generate_synced(seed), random.Random(f"files {seed}")
+    history = replace(history, place=rng.choice([history.place, RESUMABLE, WITHOUT_FLAGS]))
+    if not history.place.has_snapshots:
+        history = without_snapshots(history)
+    interruptions = []
+    for it in history.interruptions:
+        is_resumed = it.kind in ("cancel", "finish") or not history.place.has_snapshots
+        # The run by hand must know the step at which the edit takes effect.
+        is_exact = it.moment == "stored" or it.kind == "finish" or (it.moment == "after" and not history.place.has_snapshots)
+        interruptions.append(replace(it, edits=is_resumed and is_exact and rng.random() < 0.6, fills_disks=is_resumed and rng.random() < 0.3))
+    return replace(history, interruptions=tuple(interruptions))
+
+
+def without_snapshots(history):
+    """Leaves out what a run by hand on the same machines would not survive either."""
+    style, interruptions = history.style, []
+    for it in history.interruptions:
+        kind = {"lose": "kill", "requeue": "cancel"}.get(it.kind, it.kind)
+        moment = it.moment if it.moment != "stored" and style.skips_partial_saves else "after"
+        nodes = 1 if style.touches_other_ranks_files else it.nodes
+        interruptions.append(replace(it, kind=kind, moment=moment, nodes=nodes, rank=0 if style.touches_other_ranks_files else it.rank))
+    history = replace(history, interruptions=tuple(interruptions), stored_steps=frozenset(), late={})
+    return replace(history, nodes=1) if style.touches_other_ranks_files else history
+
+
+def generate_synced(seed):
     rng = random.Random(seed)
     style, place, first_nodes = generate_style(rng), rng.choice(PLACES), rng.choice([1, 2, 2, 2, 3, 3])
     interruptions, late, uneven_steps = [], {}, set()

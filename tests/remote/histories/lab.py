@@ -4,6 +4,7 @@ import contextlib
 import io
 import json
 import os
+import shutil
 import sys
 import tarfile
 import threading
@@ -16,11 +17,16 @@ from concurrent.futures import ThreadPoolExecutor
 
 from cluster import SLOW_RAFT, Cluster
 from drigs_testing import TIMEOUT, wait_for
+from loop_disk import loop_disk
 
 from .generate import MAX_NODES, generate
 from .run import Run
 
 HISTORIES_PER_LAB, LABS = 25, 2
+# What a history waits for in place of a machine's address, if all disks are to be filled.
+ALL_DISKS = "all disks"
+# It leaves root's reserve alone, because all jobs here run as root.
+FILL = "while [ $(stat -f -c %a .) -gt 0 ]; do fallocate -l 20M $((n += 1)); sleep 0.05; done; sleep 600"
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
@@ -40,16 +46,16 @@ def run_batch(seeds):
     """Returns the seeds that fail."""
     with Cluster(controllers=1, workers=0, controller_env=SLOW_RAFT, controller_args=["--lease", "10s"]) as cluster:
         for _ in range(MAX_NODES):
-            cluster.add_worker(inbound=True)
+            add_machine(cluster)
         lab = SharedLab(cluster, len(seeds))
         with ThreadPoolExecutor(len(seeds)) as pool:
             results = [pool.submit(lab.passes, it) for it in seeds]
-            lab.lose_machines()
+            lab.cause_faults()
         return [seed for seed, it in zip(seeds, results, strict=True) if not it.result()]
 
 
 class SharedLab:
-    """A cluster for `count` histories. A machine is lost only while all unfinished histories wait for that, so no job is hit by chance."""
+    """A cluster for `count` histories. A fault happens only while all unfinished histories wait for one, so no job is hit by chance."""
 
     def __init__(self, cluster, count):
         self.cluster, self.unfinished, self.changed = cluster, count, threading.Condition()
@@ -88,9 +94,14 @@ class SharedLab:
                 self.ready.add(me)
                 self.changed.notify_all()
                 self.changed.wait_for(lambda: me not in self.chosen or self.is_broken)
-        assert not self.is_broken, "a machine could not be replaced"
+        assert not self.is_broken, "the lab did not recover from a fault"
 
-    def lose_machines(self):
+    def fill_disks(self):
+        """Returns once another user's jobs have filled all disks, and were stopped."""
+        with self.losing_one_of([ALL_DISKS]):
+            pass
+
+    def cause_faults(self):
         """Returns when all histories have finished."""
         with self.changed:
             try:
@@ -99,7 +110,10 @@ class SharedLab:
                     self.chosen = {it for it, hosts in self.waiting.items() if host in hosts}
                     self.changed.notify_all()
                     self.changed.wait_for(lambda: self.ready == self.chosen)
-                    replace_machine(self.cluster, next(it for it in self.cluster.workers if it.host == host))
+                    if host == ALL_DISKS:
+                        run_careless_jobs(self.cluster)
+                    else:
+                        replace_machine(self.cluster, next(it for it in self.cluster.workers if it.host == host))
                     self.waiting = {it: hosts for it, hosts in self.waiting.items() if it not in self.chosen}
                     self.chosen, self.ready = set(), set()
                     self.changed.notify_all()
@@ -129,7 +143,32 @@ class SharedLab:
             return response.read()
 
 
+def add_machine(cluster):
+    """Adds a worker whose disk is 90 % full."""
+    disk = cluster.enter_context(loop_disk())
+    usage = shutil.disk_usage(disk)
+    with (disk / "videos").open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, usage.free - usage.total // 10)
+    worker = cluster.add_worker(inbound=True, start=False)
+    worker.data = disk / "data"
+    worker.start()
+    cluster.wait_for_worker(worker)
+
+
+def run_careless_jobs(cluster):
+    (project := cluster.cwd / "careless").mkdir(exist_ok=True)
+    (project / "fill.sh").write_text(FILL)
+    options = {"token": cluster.token("careless"), "cwd": project}
+    workers = [it.name for it in cluster.workers if it.process.poll() is None]
+    jobs = [cluster.submit("-c", "0.1", "-l", f"worker={it}", "--files", ".", "--", "sh", "fill.sh", **options) for it in workers]
+    for job in jobs:
+        wait_for("a full disk", lambda job=job: "DISK_FULL" in cluster.drigs("events", "--job", job).stdout, interval=1)
+        wait_for("a deletion", lambda job=job: "FILES_DELETED" in cluster.drigs("events", "--job", job).stdout, interval=1)
+        cluster.drigs("cancel", job, check=False)
+        wait_for("the end", lambda job=job: cluster.drigs("storage", "delete", job, check=False).returncode == 0, interval=1)
+
+
 def replace_machine(cluster, worker):
     worker.destroy()
     wait_for("the worker to be deleted", lambda: cluster.drigs("worker", "delete", "-y", worker.name, check=False).returncode == 0)
-    cluster.add_worker(inbound=True)
+    add_machine(cluster)

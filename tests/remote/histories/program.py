@@ -1,6 +1,6 @@
 """A deterministic training program for any number of ranks, which knows nothing of DRIGS.
 
-Usage: program.py DIRECTORY STYLE STEPS     STYLE is a `generate.Style` in JSON.
+Usage: program.py DIRECTORY STYLE STEPS     STYLE is a `generate.Style` in JSON. The file `config` changes each step's result.
 
 It saves after each step, and resumes from what it finds in DIRECTORY. Like most real programs, it trusts that the shards are of one
 save. It reads other ranks' files only when it starts. The test at $CONTROL decides when it goes on, and how it fails.
@@ -21,6 +21,7 @@ DIRECTORY, STYLE, STEPS = os.path.expandvars(sys.argv[1]), json.loads(sys.argv[2
 RANK, WORLD = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 # The number of weights. Each has one owner, and its values do not depend on the number of ranks.
 WEIGHTS = 6
+CONFIG = open("config").read()
 
 
 class Link:
@@ -203,7 +204,8 @@ def train():
             signal.sigwait([signal.SIGTERM])
             continue
         step, total = step + 1, sum(weights.values())
-        weights = group.gather({k: zlib.crc32(f"{step} {v} {total}".encode()) for k, v in weights.items() if int(k) % WORLD == RANK})
+        own = {k: zlib.crc32(f"{step} {v} {total} {CONFIG}".encode()) for k, v in weights.items() if int(k) % WORLD == RANK}
+        weights = group.gather(own)
         print(f"step {step}", file=log)
         if STYLE["staging"] == "backup":
             back_up()

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from drigs_testing import reserved_address, wait_for
 
+from .generate import RESUMABLE, WITHOUT_FLAGS
 from .ranks import Ranks
 
 PROGRAM = Path(__file__).with_name("program.py")
@@ -22,6 +23,10 @@ STARTING = threading.Semaphore(4)
 
 def command(history, program, directory):
     return ["python3", "-S", str(program), directory, json.dumps(dataclasses.asdict(history.style)), str(history.steps)]
+
+
+def edit(project, step):
+    (project / "config").write_text(f"since step {step}")
 
 
 def read_files(directory):
@@ -44,14 +49,18 @@ def differences(found, expected):
 
 
 class RunByHand:
-    """The `weights` and `files` after each step, in one directory. The program restarts only to change its size."""
+    """The `weights` and `files` after each step, in one directory. The program restarts only for an edit, or to change its size."""
 
     def __init__(self, history, directory, env):
         self.weights, self.files, nodes = {}, {}, history.nodes
+        directory.mkdir()
+        edit(directory, 0)
         for it in history.interruptions:
-            if it.nodes != nodes:
+            if it.nodes != nodes or it.edits:
                 self._train(history, directory, env, nodes, it.step)
                 nodes = it.nodes
+            if it.edits:
+                edit(directory, it.step)
         self._train(history, directory, env, nodes, history.steps)
 
     def _train(self, history, directory, env, nodes, last_step):
@@ -60,13 +69,13 @@ class RunByHand:
             host, port = stack.enter_context(reserved_address()).split(":")
             env = env | {"MASTER_ADDR": host, "MASTER_PORT": port, "CONTROL": f"{host}:{server.getsockname()[1]}", "WORLD_SIZE": str(nodes)}
             for rank in range(nodes):
-                process = subprocess.Popen(command(history, PROGRAM, directory), env=env | {"RANK": str(rank)})
+                process = subprocess.Popen(command(history, PROGRAM, "out"), cwd=directory, env=env | {"RANK": str(rank)})
                 stack.callback(stack.enter_context(process).kill)
             ranks = Ranks(stack, server, nodes)
             self.weights.setdefault(ranks.step, ranks.weights[0])
             while ranks.step < last_step:
                 ranks.advance()
-                self.weights[ranks.step], self.files[ranks.step] = ranks.weights[0], comparable(read_files(directory))
+                self.weights[ranks.step], self.files[ranks.step] = ranks.weights[0], comparable(read_files(directory / "out"))
             ranks.order("exit")
 
 
@@ -97,10 +106,14 @@ class Run(contextlib.ExitStack):
         ranks.order("exit")
         self.wait_for_state("COMPLETED")
         place = self.history.place
-        if not place.in_snapshot:
+        if place.has_snapshots and not place.in_snapshot:
             self.compare("the checkpoint", "", "--checkpoint")
+        elif "--resumable" in place.flags:
+            self.compare("the snapshot", "out/", "--checkpoint")
         if "--artifacts" in place.flags:
             self.compare("the artifacts", "out/")
+        elif place in (RESUMABLE, WITHOUT_FLAGS):
+            self.compare("the output files", "out/")
 
     def describe(self):
         """Returns the history, what has happened, and the output of all attempts."""
@@ -119,10 +132,12 @@ class Run(contextlib.ExitStack):
         # DRIGS slows down jobs that keep failing in the same program, and ignores the digits in its name.
         name = f"train_{''.join(chr(ord('a') + int(it)) for it in str(self.history.seed))}.py"
         shutil.copy(PROGRAM, self.dir / name)
+        edit(self.dir, 0)
         host, port = self.server.getsockname()
-        flags = ["--nodes", self.nodes, "--backend", "distributed", "-c", "0.1", "--retry", 10, "--grace", "60s", "--files", name]
-        flags += ["-e", f"CONTROL={host}:{port}", *self.history.place.flags]
-        self.jobs.append(self.cluster.submit(*flags, "--", *command(self.history, name, self.history.place.directory), cwd=self.dir))
+        self.upload, place = ["--files", name, "--files", "config"], self.history.place
+        flags = ["--nodes", self.nodes, "--backend", "distributed", "-c", "0.1", "--grace", "60s", *self.upload]
+        flags += ["-e", f"CONTROL={host}:{port}", *place.flags, "--retry", 10 * place.has_snapshots]
+        self.jobs.append(self.cluster.submit(*flags, "--", *command(self.history, name, place.directory), cwd=self.dir))
 
     def start(self):
         """Waits for the next attempt, and checks what its ranks have loaded."""
@@ -169,9 +184,12 @@ class Run(contextlib.ExitStack):
             with self.lab.losing_one_of([ranks.hosts[it.rank], *ranks.hosts.values()]):
                 self.reach(ranks, it)
         elif it.kind == "preempt":
-            ranks.save_at_sigterm(lambda: self.cluster.drigs("requeue", self.jobs[-1]))
+            has_snapshots = self.history.place.has_snapshots
+            ranks.save_at_sigterm(lambda: self.cluster.drigs("requeue" if has_snapshots else "cancel", self.jobs[-1]))
             ranks.order("exit")
             self.stored = it.step
+            if not has_snapshots:
+                self.rerun(it, "CANCELLED")
         else:
             self.reach(ranks, it)
             self.stop(ranks, it)
@@ -183,7 +201,9 @@ class Run(contextlib.ExitStack):
             ranks.save_without(it.rank, is_writing=it.moment == "writing")
         else:
             self.advance(ranks)
-        if it.moment == "stored":
+        if not self.history.place.has_snapshots:
+            self.stored = it.step - (it.moment != "after")
+        elif it.moment == "stored":
             self.wait_until_stored(it.step)
         else:
             time.sleep(it.delay)
@@ -192,6 +212,8 @@ class Run(contextlib.ExitStack):
         drigs, job = self.cluster.drigs, self.jobs[-1]
         if it.kind in ("kill", "fail"):
             ranks.order(it.kind, [it.rank])
+            if not self.history.place.has_snapshots:
+                self.rerun(it, "FAILED")
         elif it.kind == "requeue" and it.nodes == self.nodes:
             drigs("requeue", job)
         elif it.kind == "requeue":
@@ -201,20 +223,23 @@ class Run(contextlib.ExitStack):
             drigs("release", job)
         elif it.kind == "finish":
             ranks.order("exit")
-            self.wait_for_state("COMPLETED")
             self.stored = it.step
-            self.rerun(it.nodes)
+            self.rerun(it, "COMPLETED")
         else:
             drigs("cancel", job)
-            self.wait_for_state("CANCELLED")
-            self.rerun(it.nodes)
+            self.rerun(it, "CANCELLED")
 
-    def rerun(self, nodes):
-        rerun = ["rerun", self.jobs[-1], "--parsable", "--nodes", nodes]
-        done = self.cluster.drigs(*rerun, "--resume", check=False)
+    def rerun(self, it, state):
+        self.wait_for_state(state)
+        if it.fills_disks:
+            self.lab.fill_disks()
+        if it.edits:
+            edit(self.dir, it.step)
+        rerun = ["rerun", self.jobs[-1], "--parsable", "--nodes", it.nodes, *self.upload * it.edits]
+        done = self.cluster.drigs(*rerun, "--resume", check=False, cwd=self.dir)
         if done.returncode:
             assert not self.stored and "leave out --resume" in done.stderr, done.stderr
-            done = self.cluster.drigs(*rerun)
+            done = self.cluster.drigs(*rerun, cwd=self.dir)
         self.jobs.append(done.stdout.strip())
 
     def wait_for_state(self, state):

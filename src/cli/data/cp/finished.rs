@@ -1,4 +1,5 @@
-//! Chooses where each finished task is copied from: its stored artifacts, or else the directory that its worker keeps.
+//! Chooses where each finished task is copied from: its stored artifacts, the directory that its worker keeps, or its stored
+//! output files.
 
 use std::{
     collections::BTreeMap,
@@ -35,6 +36,8 @@ pub struct Finished<'a> {
     pub attempts: Attempts,
     /// `None` if only the workers are read.
     pub stored: Option<StoredFiles>,
+    /// The stored output files, for the tasks whose workers cannot be read.
+    pub output: Option<StoredFiles>,
     pub path: PathBuf,
     pub node: Option<u32>,
     /// Set once a worker has sent the path.
@@ -115,6 +118,12 @@ impl Finished<'_> {
         let label = self.attempts.is_array.then_some(task);
         let mut kept = worker_sources(self.api, attempt, nodes, self.node, self.path.clone());
         let first = kept.next().await;
+        if let Some(Err(_)) = &first
+            && let Some(output) =
+                self.output.as_ref().filter(|it| it.attempt_of(task) == Some(attempt.number))
+        {
+            return stream::iter(output.task_sources(task, &self.path).await).boxed();
+        }
         if has_path && let Some(Err(cause)) = &first {
             let warning = format!(
                 "copied the artifacts of an earlier attempt, because attempt {attempt} stored none: {cause}"

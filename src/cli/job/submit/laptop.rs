@@ -52,7 +52,8 @@ pub fn finish(mut draft: Draft, context: &SubmitContext) -> Result<JobSpec, Inpu
         let message = "a relative path is on this laptop; give an absolute path on the workers";
         return error("working_dir", message);
     }
-    if is_relative(&draft.checkpoint.dir) && draft.remote.checkpoint_sync != Some(true) {
+    let is_synced = [draft.remote.checkpoint_sync, draft.remote.resumable].contains(&Some(true));
+    if is_relative(&draft.checkpoint.dir) && !is_synced {
         let message = "a relative path is on this laptop; add --checkpoint-sync, or give an absolute path on the workers";
         return error("checkpoint_dir", message);
     }

@@ -39,6 +39,9 @@ pub enum Scope {
     Attempt { worker: Uuid, attempt: AttemptId },
     /// A worker's read-only access to the data of the user who owns dataset number `index` of the attempt's job.
     Dataset { worker: Uuid, attempt: AttemptId, index: u32 },
+    /// A worker's write-only access for the output files of an attempt that runs or ran on it.
+    #[doc(hidden)]
+    Output { worker: Uuid, attempt: AttemptId },
 }
 
 /// A worker's request to record an uploaded directory tree as an attempt's artifacts, checkpoint or log.

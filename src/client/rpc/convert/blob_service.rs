@@ -20,7 +20,13 @@ impl Wire<proto::blob_scope::User> for Option<UserName> {
     }
 }
 
-oneof!(Scope <=> blob_scope::Kind { User(user), Job(job), Attempt { worker, attempt }, Dataset { worker, attempt, index } });
+oneof!(Scope <=> blob_scope::Kind {
+    User(user),
+    Job(job),
+    Attempt { worker, attempt },
+    Dataset { worker, attempt, index },
+    Output { worker, attempt },
+});
 wrapper!(Scope => BlobScope.kind);
 message!(Commit <=> TreeCommit { worker, attempt, kind, root, sequence, complete });
 message!(Exchange <=> NoteExchange { worker, attempt, note });

@@ -117,6 +117,8 @@ bind! {
     DeleteBlobs(job, kind): DeleteBlobsRequest -> one Nothing;
     ListStorageUsage(consistency): ListRequest -> one StorageUsageList;
     PreviewRetention(retention): RetentionRequest -> one RetentionPreview;
+    ListOutput(filter): ListOutputRequest -> one OutputReport;
+    StoreOutput(request): StoreOutputRequest -> one StoreProgress;
     ListSecrets(owner, consistency): ListSecretsRequest -> one SecretList;
     SetSecret(owner, name, value): SetSecretRequest -> one Nothing;
     DeleteSecret(owner, name): DeleteSecretRequest -> one Nothing;

@@ -16,6 +16,7 @@ mod machines;
 mod metrics;
 mod model;
 mod notify;
+mod output_files;
 mod policy;
 mod project;
 mod remote;

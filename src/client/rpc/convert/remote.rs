@@ -3,15 +3,17 @@
 use super::wire::{Malformed, Wire, invalid};
 use crate::rpc::proto;
 use drigs_core::model::{
-    BlobChange, BlobCommit, BlobHash, BlobKey, BlobKind, BlobRef, Bytes, Capabilities, Downloads,
-    GangCommit, GpuRules, Input, InputTree, NodeTree, Remote, Resume, SecretChange, SecretId,
-    Service, Setting, Settings, TreeRef, UserName, is_default,
+    BlobChange, BlobCommit, BlobCopy, BlobHash, BlobKey, BlobKind, BlobRef, Bytes, Capabilities,
+    Downloads, GangCommit, GpuRules, Input, InputTree, LateUpload, NodeTree, Remote, Resume,
+    ResumeOutput, SecretChange, SecretId, Service, Setting, Settings, TreeRef, UserName,
+    is_default,
 };
 
 message!(Remote <=> Remote in "remote." {
     files, artifacts, inputs, checkpoint_sync, secrets, ports, service, interactive,
-    optional_artifacts, resume, discard_output,
+    optional_artifacts, resume, discard_output, resumable, resume_output,
 });
+message!(ResumeOutput <=> ResumeOutput { attempt, prefers_upload });
 message!(Resume <=> Resume { job, task });
 message!(Input <=> Input { job, task, path, dest });
 message!(Service <=> JobService {
@@ -25,10 +27,12 @@ convert!(BlobHash, bytes::Bytes, |hash| bytes::Bytes::copy_from_slice(&hash.0), 
     BlobHash::try_from(&bytes[..]).or(invalid(field, "not 32 bytes"))
 });
 message!(TreeRef <=> TreeRef in "tree." { root, size: size_bytes });
-enumeration!(BlobKind { Files, Artifacts, Checkpoint, Log });
+enumeration!(BlobKind { Files, Artifacts, Checkpoint, Log, Output });
 message!(BlobKey <=> BlobKey in "key." { job, kind, task, attempt, node });
 message!(BlobRef <=> BlobRef in "blob." { owner, tree, sequence, complete, array, worker, at: at_ms });
-message!(Downloads <=> Downloads { inputs, checkpoints });
+message!(Downloads <=> Downloads {
+    inputs, checkpoints, outputs, original_files, has_copied_checkpoints, has_earlier_output,
+});
 message!(InputTree <=> InputTree in "input." { job, tree, path, directory });
 message!(BlobCommit <=> blob_change::Commit in "commit." {
     attempt, worker, epoch, kind, tree, sequence, complete, gc_epoch,
@@ -37,6 +41,8 @@ message!(GangCommit <=> blob_change::CommitGang in "commit." {
     attempt, worker, epoch, kind, trees, sequence, gc_epoch,
 });
 message!(NodeTree <=> blob_change::NodeTree { node, tree });
+message!(LateUpload <=> blob_change::Attach { key, owner, tree, complete, array, gc_epoch });
+message!(BlobCopy <=> blob_change::BlobCopy { from, task, node });
 wrapper!(BlobChange => BlobChange.kind);
 oneof!(BlobChange <=> blob_change::Kind {
     Commit(commit),
@@ -45,6 +51,10 @@ oneof!(BlobChange <=> blob_change::Kind {
     AdvanceGcEpoch { from },
     CommitPart(commit),
     CommitGang(commit),
+    Attach(upload),
+    Await { job, reason },
+    Provide { job, copies, warning },
+    Refuse { job, reason },
 });
 
 message!(SecretId <=> secret_change::Id { user, name });

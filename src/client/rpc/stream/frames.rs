@@ -157,6 +157,9 @@ impl Wire<proto::StreamRequest> for StreamRequest {
             StreamTarget::Port(port) => Target::Port((*port).into()),
             StreamTarget::Exec => Target::Exec(true),
             StreamTarget::Files(path) => Target::Files(path.clone()),
+            StreamTarget::Output(request) => {
+                Target::Output(serde_json::to_string(request).expect("it has a JSON form"))
+            }
         };
         let attempt = Some(self.attempt.to_proto());
         proto::StreamRequest { attempt, node: self.node, target: Some(target) }
@@ -168,6 +171,10 @@ impl Wire<proto::StreamRequest> for StreamRequest {
             Target::Port(port) => StreamTarget::Port(Wire::from_proto(port, "request.port")?),
             Target::Exec(_) => StreamTarget::Exec,
             Target::Files(path) if path.len() <= MAX_PATH_BYTES => StreamTarget::Files(path),
+            Target::Output(json) => {
+                let invalid = Malformed::Invalid { field: "request.output", problem: "unknown" };
+                StreamTarget::Output(serde_json::from_str(&json).or(Err(invalid))?)
+            }
             Target::Files(_) => {
                 let problem = "longer than 4096 bytes";
                 return Err(Malformed::Invalid { field: "request.files", problem });

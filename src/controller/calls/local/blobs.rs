@@ -22,8 +22,12 @@ pub fn list(state: &State, filter: &BlobFilter) -> Result<BlobPage, ApiError> {
             (key.job, key.kind) == (job, kind) && task.is_none_or(|task| task == key.task)
         })
     };
-    let kinds = BlobKind::ALL.into_iter().filter(|it| kind.is_none_or(|kind| kind == *it));
-    let uploads = kinds.flat_map(of_kind).filter(|(key, _)| !key.is_part());
+    // Older clients cannot decode the kind of output files.
+    let kinds = BlobKind::ALL
+        .into_iter()
+        .filter(|it| kind.map_or(*it != BlobKind::Output, |kind| kind == *it));
+    let uploads =
+        kinds.flat_map(of_kind).filter(|(key, _)| !key.is_part() && !key.is_output_copy());
     let mut found = uploads.map(|(key, blob)| BlobView { key: *key, blob: blob.clone() });
     let blobs: Vec<BlobView> =
         found.by_ref().take(limit.clamp(1, MAX_PAGE_SIZE) as usize).collect();

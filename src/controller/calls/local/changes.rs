@@ -115,6 +115,9 @@ impl Changes {
         if strict || dry_run {
             self.replica.read_barrier().await?;
         }
+        if spec.remote().resume_output.is_some() || !spec.remote().inputs.is_empty() {
+            Box::pin(crate::output_files::check_sources(&self.replica.raft, &spec, &user)).await?;
+        }
         let tasks = spec.indices().len();
         let infeasible = self.replica.raft.read(|state| {
             let beyond_quota = || scheduler::beyond_quota(state, &user, &spec);

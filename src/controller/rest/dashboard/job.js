@@ -8,6 +8,7 @@ import { listShown } from "./jobs.js";
 import { metricsSection, readMetrics } from "./metrics.js";
 import "./output.js";
 import { badge, factList, hasFailed, howItEnded, isActive, isOver, place, section, whyItWaits } from "./parts.js";
+import { outputFilesSection, readOutputFiles } from "./output_files.js";
 import { artifactsSection, checkpointSection, readArtifacts, readCheckpoint, readService, serviceSection } from "./remote.js";
 import { readShownCurves, readTasks, tasksSection } from "./results.js";
 import { readHistory, timelineSection } from "./timeline.js";
@@ -30,7 +31,8 @@ export async function read(visit, signal) {
   // The output shown is that of the task asked for, or of the first that has any; then it stays with that one.
   const chosen = asked[0] ?? [...job.task_list, ...tasks.items].find((it) => it.started_at || it.ended);
   visit.task = chosen?.index;
-  const [artifacts, checkpoint, service, metrics, history, curves] = await Promise.all([
+  const [outputFiles, artifacts, checkpoint, service, metrics, history, curves] = await Promise.all([
+    readOutputFiles(job, chosen, visit.outputFiles, signal),
     readArtifacts(job, chosen, visit.artifacts, signal),
     readCheckpoint(job, chosen, signal),
     readService(job, signal),
@@ -38,11 +40,11 @@ export async function read(visit, signal) {
     chosen?.attempt ? readHistory(job, chosen, visit.history, signal) : undefined,
     readShownCurves(tasks.items, query, signal),
   ]);
-  Object.assign(visit, { artifacts, history });
-  return { job, explanation, tasks, chosen, artifacts, checkpoint, service, metrics, history, curves };
+  Object.assign(visit, { outputFiles, artifacts, history });
+  return { job, explanation, tasks, chosen, outputFiles, artifacts, checkpoint, service, metrics, history, curves };
 }
 
-export function draw({ job, explanation, tasks, chosen, artifacts, checkpoint, service, metrics, history, curves }, { query }, refresh) {
+export function draw({ job, explanation, tasks, chosen, outputFiles, artifacts, checkpoint, service, metrics, history, curves }, { query }, refresh) {
   return [
     h("p.crumbs", {}, h("a", { href: listShown(), "data-key": "Escape" }, "Jobs"), ` / ${job.job_id}`),
     h("div.head", {}, h("h1", {}, job.name || `Job ${job.job_id}`, " ", badge(job.status)), actions(job, refresh)),
@@ -55,7 +57,8 @@ export function draw({ job, explanation, tasks, chosen, artifacts, checkpoint, s
         outputOf(job, chosen, query),
         metrics && metricsSection(job, metrics),
         checkpoint && checkpointSection(checkpoint),
-        artifacts && artifactsSection(job, artifacts)),
+        artifacts && artifactsSection(job, artifacts),
+        outputFiles && outputFilesSection(job, outputFiles)),
       h("div", { key: "about" }, service && serviceSection(service), section("About", about(job)))),
   ];
 }

@@ -5,11 +5,11 @@ use uuid::Uuid;
 use crate::raft::Raft;
 use crate::{
     calls::{attempts, replica::store_error},
-    history::History,
+    history::{History, runs},
     logs::output::last_attempt,
 };
 use drigs_client::api::{ApiError, ErrorKind};
-use drigs_core::model::{Attempt, AttemptId, Capabilities, Part, UserName};
+use drigs_core::model::{Attempt, AttemptId, Capabilities, Part, UserName, Worker};
 use drigs_core::state::State;
 
 /// Returns the job's owner and the attempt `id`, which is `None` if it is an earlier one than the state records.
@@ -38,33 +38,19 @@ pub async fn find(raft: &Raft, id: AttemptId) -> Result<(UserName, Option<Attemp
     Ok((owner.ok_or_else(|| attempts::ended(id))?, attempt.cloned()))
 }
 
-/// Returns the workers to ask for an attempt of which the state has no record. Older workers would not check the node.
+/// Returns the worker of a node of an attempt that the state no longer records.
 ///
 /// # Errors
-/// The job's data was deleted.
-pub fn candidates(state: &State, id: AttemptId) -> Result<Vec<Uuid>, ApiError> {
-    if is_deleted(state, id) {
-        let message = format!("the data of job {} was deleted", id.task.job);
-        return Err(ApiError::new(ErrorKind::NotFound, message));
-    }
-    let connected = state.workers.values().filter(|it| it.is_connected());
-    Ok(connected
-        .filter(|it| it.capabilities.contains(Capabilities::GANGS))
-        .map(|it| it.uuid)
-        .collect())
-}
-
-/// Returns the error for an attempt that none of its [`candidates`] has.
-pub fn nowhere(id: AttemptId) -> ApiError {
-    let message = format!(
-        "no connected worker has the directory of attempt {id}: it never started, its files were deleted, or its worker is away or needs an upgrade; see `drigs events --job {}`",
-        id.task.job
-    );
-    ApiError::new(ErrorKind::NotFound, message)
-}
-
-fn is_deleted(state: &State, id: AttemptId) -> bool {
-    u32::try_from(id.task.job.0).is_ok_and(|it| state.counters.deleted_jobs.contains(it))
+/// As for [`worker`].
+pub async fn earlier_worker(raft: &Raft, id: AttemptId, node: u32) -> Result<Uuid, ApiError> {
+    let runs = runs::of_attempt(raft, id).await?;
+    let Some(run) = runs.iter().find(|it| it.node == node) else {
+        return Err(not_found(match runs.is_empty() {
+            true => format!("attempt {id} never started"),
+            false => format!("attempt {id} has no node {node}"),
+        }));
+    };
+    raft.read(|state| reachable(state, id, state.worker_named(&run.worker).map(|it| it.1)))
 }
 
 /// Returns the worker of `part`, which belongs to `attempt`.
@@ -78,12 +64,20 @@ pub fn worker(
     attempt: &Attempt,
     part: &Part,
 ) -> Result<Uuid, ApiError> {
+    match state.workers.get(&part.slice.worker) {
+        Some(worker) if part.is_live() => Ok(worker.uuid),
+        Some(_) if attempt.started_at.is_none() => {
+            Err(not_found(format!("attempt {id} never started")))
+        }
+        worker => reachable(state, id, worker),
+    }
+}
+
+fn reachable(state: &State, id: AttemptId, worker: Option<&Worker>) -> Result<Uuid, ApiError> {
     let job = id.task.job;
-    let message = match state.workers.get(&part.slice.worker) {
+    Err(not_found(match worker {
         None => format!("the worker of attempt {id} was removed"),
-        Some(worker) if part.is_live() => return Ok(worker.uuid),
-        Some(_) if is_deleted(state, id) => format!("the data of job {job} was deleted"),
-        Some(_) if attempt.started_at.is_none() => format!("attempt {id} never started"),
+        Some(_) if state.is_data_deleted(job) => format!("the data of job {job} was deleted"),
         Some(worker) if !worker.is_connected() => {
             format!("worker {} is not connected; see `drigs workers`", worker.name)
         }
@@ -91,6 +85,9 @@ pub fn worker(
             format!("worker {} is too old to send a finished job's files: upgrade it", worker.name)
         }
         Some(worker) => return Ok(worker.uuid),
-    };
-    Err(ApiError::new(ErrorKind::NotFound, message))
+    }))
+}
+
+fn not_found(message: String) -> ApiError {
+    ApiError::new(ErrorKind::NotFound, message)
 }

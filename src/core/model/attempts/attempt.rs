@@ -168,6 +168,10 @@ pub struct Ending {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[doc(hidden)]
     pub needed_room: Option<Box<Room>>,
+    /// The attempt did not succeed, and has left output files. Set only in a worker's report.
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub has_output: bool,
     /// The program's error on this node usually only follows a failure on another, as a closed connection does.
     #[serde(default, skip_serializing_if = "is_default")]
     #[doc(hidden)]
@@ -444,6 +448,7 @@ impl Ending {
             is_final: false,
             lacks_room: false,
             needed_room: None,
+            has_output: false,
             blames_peer: false,
             failed_before_stop: false,
             cuda_code: None,

@@ -33,9 +33,7 @@ impl JobSpec {
                 "checkpoint sync requires checkpoints to be enabled",
             );
         }
-        if remote.resume.is_some() && !remote.checkpoint_sync {
-            return invalid("checkpoint_sync", "--resume requires --checkpoint-sync");
-        }
+        self.check_continuation()?;
         check_list("artifacts", &remote.artifacts, MAX_ENTRIES)?;
         remote.artifacts.iter().try_for_each(|path| check_relative_path("artifacts", path))?;
         check_list("inputs", &remote.inputs, MAX_ENTRIES)?;
@@ -50,6 +48,36 @@ impl JobSpec {
         service.model.as_deref().map_or(Ok(()), check_model)?;
         check_service(service)?;
         self.check_sleep(service)
+    }
+
+    fn check_continuation(&self) -> Check {
+        let remote = self.remote();
+        let checkpoint_dir = self.checkpoint.as_ref().and_then(|it| it.dir.as_ref());
+        if remote.resume.is_some() && !remote.checkpoint_sync && remote.resume_output.is_none() {
+            return invalid("checkpoint_sync", "--resume requires --checkpoint-sync");
+        }
+        if remote.resume_output.is_some() && remote.resume.is_none() {
+            return invalid("resume", "no job to resume is named");
+        }
+        if remote.resumable && !(self.has_files() && remote.checkpoint_sync) {
+            return invalid(
+                "resumable",
+                "requires --project or --files, because it saves the working directory that DRIGS makes for them",
+            );
+        }
+        if remote.resumable && checkpoint_dir.is_some_and(|it| it.starts_with('/')) {
+            return invalid(
+                "resumable",
+                "saves only the working directory, so --checkpoint-dir must be a relative path",
+            );
+        }
+        if remote.depends_on_output_files() && self.working_dir.is_some() {
+            return invalid(
+                "working_dir",
+                "--resume continues in a copy of the original's directory; leave out --chdir",
+            );
+        }
+        Ok(())
     }
 
     fn check_sleep(&self, service: &Service) -> Check {

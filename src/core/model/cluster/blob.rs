@@ -45,6 +45,9 @@ named_enum! {
         Artifacts = "artifacts",
         Checkpoint = "checkpoint",
         Log = "log",
+        /// An attempt's output files, if they were stored after the fact.
+        #[doc(hidden)]
+        Output = "output",
     }
 }
 
@@ -69,7 +72,7 @@ pub struct BlobRef {
     /// The upload's version, chosen by the worker. A delayed commit cannot replace a higher version.
     #[serde(default, skip_serializing_if = "is_default")]
     pub sequence: u64,
-    /// For a log, whether it includes the end of the attempt's output.
+    /// For a log, whether it includes the end of the attempt's output. For output files, whether it has all of them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub complete: bool,
     /// Whether the job that owns this upload is a job array. It is stored here because the job's own record may no longer be in
@@ -146,6 +149,49 @@ pub enum BlobChange {
     CommitPart(BlobCommit),
     #[doc(hidden)]
     CommitGang(GangCommit),
+    #[doc(hidden)]
+    Attach(LateUpload),
+    /// Says why a job still [awaits](crate::model::OutputState::awaited) output files.
+    #[doc(hidden)]
+    Await {
+        job: JobId,
+        reason: String,
+    },
+    /// Ends that wait, and gives the job its own references to what it resumes from.
+    #[doc(hidden)]
+    Provide {
+        job: JobId,
+        copies: Vec<BlobCopy>,
+        warning: Option<String>,
+    },
+    /// Fails a job that cannot get the output files that it awaits.
+    #[doc(hidden)]
+    Refuse {
+        job: JobId,
+        reason: String,
+    },
+}
+
+/// A request to record the output files or artifacts of an attempt that has ended. The leader has verified the data and its owner.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LateUpload {
+    pub key: BlobKey,
+    pub owner: UserName,
+    pub tree: TreeRef,
+    /// See [`BlobRef::complete`].
+    pub complete: bool,
+    /// See [`BlobRef::array`].
+    pub array: bool,
+    /// See [`BlobCommit::gc_epoch`].
+    pub gc_epoch: u64,
+}
+
+/// Gives a task the upload `from`, as the output files that its attempt 0 has stored on `node`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlobCopy {
+    pub from: BlobKey,
+    pub task: u32,
+    pub node: u32,
 }
 
 /// The stored data that a worker downloads before it starts an attempt, in addition to the job's own files.
@@ -155,6 +201,18 @@ pub struct Downloads {
     /// The trees of the snapshot from which the task resumes. That of this worker's node comes first, and the others follow in
     /// node order.
     pub checkpoints: Vec<TreeRef>,
+    /// The output files of the job that the task resumes, in the same order.
+    #[doc(hidden)]
+    pub outputs: Vec<TreeRef>,
+    /// The upload with which that job wrote them, if it is stored.
+    #[doc(hidden)]
+    pub original_files: Option<TreeRef>,
+    /// Whether `checkpoints` come from that job too.
+    #[doc(hidden)]
+    pub has_copied_checkpoints: bool,
+    /// Whether an earlier attempt of this task has left output files on its worker.
+    #[doc(hidden)]
+    pub has_earlier_output: bool,
 }
 
 /// Artifacts from one task and node of another job, to be downloaded as an input.
@@ -166,6 +224,21 @@ pub struct InputTree {
     pub path: Option<String>,
     /// The directory to download into, relative to the job's working directory.
     pub directory: String,
+}
+
+impl BlobChange {
+    pub(crate) fn is_about_output_files(&self) -> bool {
+        match self {
+            BlobChange::Commit(it) | BlobChange::CommitPart(it) => it.kind == BlobKind::Output,
+            BlobChange::CommitGang(it) => it.kind == BlobKind::Output,
+            BlobChange::Delete { kind, .. } => *kind == Some(BlobKind::Output),
+            BlobChange::Expire { .. } | BlobChange::AdvanceGcEpoch { .. } => false,
+            BlobChange::Attach(_)
+            | BlobChange::Await { .. }
+            | BlobChange::Provide { .. }
+            | BlobChange::Refuse { .. } => true,
+        }
+    }
 }
 
 impl BlobHash {
@@ -213,6 +286,10 @@ impl FromStr for TreeRef {
 }
 
 impl BlobKey {
+    /// The node of the [copy](BlobCopy) that is a task's [`original_files`](Downloads::original_files).
+    #[doc(hidden)]
+    pub const ORIGINAL_FILES: u32 = u32::MAX;
+
     pub fn new(kind: BlobKind, AttemptId { task, number }: AttemptId, node: u32) -> BlobKey {
         BlobKey { job: task.job, kind, task: task.index, attempt: number, node }
     }
@@ -235,6 +312,12 @@ impl BlobKey {
     #[doc(hidden)]
     pub fn is_part(&self) -> bool {
         self.kind == BlobKind::Files && self.attempt > 0
+    }
+
+    /// Whether this is a [copy](BlobCopy), which only the task's worker reads.
+    #[doc(hidden)]
+    pub fn is_output_copy(&self) -> bool {
+        self.kind == BlobKind::Output && self.attempt == 0
     }
 
     pub fn attempt_id(&self) -> AttemptId {

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{
     AttemptId, Blockers, Collect as _, DatasetSource, DependencyKind, Ending, Findings, GpuUuid,
-    IndexSet, JobId, JobSpec, Layout, Millis, Notified, NotifyEvent, Refusals, Sleep, Timestamp,
-    UserName, WorkerName, is_default,
+    IndexSet, JobId, JobSpec, Layout, Millis, Notified, NotifyEvent, OutputState, Refusals, Sleep,
+    Timestamp, UserName, WorkerName, is_default,
 };
 
 /// A job's record in the replicated state. Unstarted and finished tasks are stored here as index ranges, so a large array stays
@@ -78,6 +78,9 @@ pub struct Job {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sleep: Option<Arc<Sleep>>,
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub output: Option<Arc<OutputState>>,
 }
 
 /// The GPU faults that have ended a job's attempts since it was submitted or requeued. Used to stop a job that breaks one GPU
@@ -192,6 +195,7 @@ impl Job {
             preferred: None,
             fallback: None,
             warning: None,
+            output: None,
         }
     }
 
@@ -216,7 +220,21 @@ impl Job {
     /// blocks tasks individually; see [`Job::ready_tasks`].
     pub fn is_blocked(&self) -> bool {
         let mut blockers = self.blockers.iter().flat_map(|it| it.values());
-        !self.waits_for.is_empty() || blockers.any(|blocker| blocker.tasks.is_empty())
+        !self.waits_for.is_empty()
+            || blockers.any(|blocker| blocker.tasks.is_empty())
+            || self.awaited_output().is_some()
+    }
+
+    /// Returns [`OutputState::awaited`].
+    #[doc(hidden)]
+    pub fn awaited_output(&self) -> Option<&str> {
+        self.output.as_ref()?.awaited.as_deref()
+    }
+
+    pub(crate) fn change_output(&mut self, change: impl FnOnce(&mut OutputState)) {
+        let mut output = self.output.as_deref().cloned().unwrap_or_default();
+        change(&mut output);
+        self.output = (!is_default(&output)).then(|| Arc::new(output));
     }
 
     /// Whether a task of this service is asleep.

@@ -4,7 +4,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{AttemptId, BlobKey, BlobRef, Capabilities, JobId, Millis, TreeRef, is_default};
+use crate::model::{
+    AttemptId, BlobKey, BlobRef, Capabilities, IndexSet, JobId, Millis, TreeRef, is_default,
+};
 
 /// A job's settings for the data and connections that controllers relay: file transfers, secrets, ports and its HTTP service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +44,32 @@ pub struct Remote {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub discard_output: bool,
+    /// Whether the job's snapshots have all its output files instead of a checkpoint directory. It implies `checkpoint_sync`.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub resumable: bool,
+    /// Set if the job also gets the output files of the job that it [resumes](Self::resume).
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub resume_output: Option<ResumeOutput>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResumeOutput {
+    /// The attempt to continue. If `None`, only one may have left output files.
+    pub attempt: Option<u32>,
+    /// Whether a file that the new upload and the old job have both changed is taken from the upload. Otherwise the job fails.
+    pub prefers_upload: bool,
+}
+
+/// What the cluster knows about the output files that a job needs or has left.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OutputState {
+    /// Why the job cannot start until another job's output files are stored.
+    pub awaited: Option<String>,
+    /// The tasks of which an attempt has left output files without succeeding.
+    pub left_by: IndexSet,
 }
 
 /// The job whose checkpoints a new job starts with. They are copied at submission, so the two jobs are independent afterwards.
@@ -126,6 +154,8 @@ pub(crate) static EMPTY: Remote = Remote {
     optional_artifacts: false,
     resume: None,
     discard_output: false,
+    resumable: false,
+    resume_output: None,
 };
 
 impl Remote {
@@ -152,6 +182,12 @@ impl Remote {
         self.service.as_ref().is_some_and(|it| it.model.is_some() || it.sleep_after.is_some())
     }
 
+    /// Whether the job would start from the beginning on a worker without [`Capabilities::OUTPUT_FILES`].
+    #[doc(hidden)]
+    pub fn depends_on_output_files(&self) -> bool {
+        self.resumable || (self.resume_output.is_some() && !self.checkpoint_sync)
+    }
+
     pub(crate) fn required_capabilities(&self) -> Capabilities {
         let downloads = self.files.is_some() || !self.inputs.is_empty();
         let uploads = self.checkpoint_sync || !self.artifacts.is_empty();
@@ -160,6 +196,7 @@ impl Remote {
         when(downloads || uploads, Capabilities::BLOBS)
             | when(listens || self.interactive, Capabilities::STREAMS)
             | when(!self.secrets.is_empty(), Capabilities::SECRETS)
+            | when(self.depends_on_output_files(), Capabilities::OUTPUT_FILES)
             // Older workers do not tell the job its prefix.
             | when(self.keeps_prefix(), Capabilities::EXACT_RESULTS)
     }

@@ -363,6 +363,7 @@ impl JobSpec {
         remote.files.is_some()
             || !remote.inputs.is_empty()
             || remote.checkpoint_sync
+            || remote.resume.is_some()
             || self.project().needs_setup()
             || self.uses_container()
     }
@@ -485,6 +486,18 @@ impl JobSpec {
     /// Whether the job runs in a copy of uploaded files, sent either inline or through the blob store.
     pub fn has_files(&self) -> bool {
         self.files.is_some() || self.remote().files.is_some()
+    }
+
+    /// Whether a worker may make a working directory for the job. Only then can it have output files.
+    #[doc(hidden)]
+    pub fn may_have_own_dir(&self) -> bool {
+        let remote = self.remote();
+        self.has_files()
+            || self.project().links_datasets()
+            || remote.checkpoint_sync
+            || remote.resume.is_some()
+            || !remote.artifacts.is_empty()
+            || !remote.inputs.is_empty()
     }
 
     /// Returns the features that a worker must support to run the job.

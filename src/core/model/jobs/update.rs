@@ -39,6 +39,10 @@ pub struct JobUpdate {
     /// The job's `comment` annotation. An empty text removes it.
     #[serde(skip_serializing_if = "is_default")]
     pub comment: Option<String>,
+    /// Paths to add to the job's artifacts.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "is_default")]
+    pub artifacts: Vec<String>,
 }
 
 /// New values for parts of a job's resource request. `None` keeps a value.
@@ -116,6 +120,11 @@ impl JobUpdate {
         spec.constraints = (!is_default(&constraints)).then(|| Box::new(constraints));
         if !is_default(&self.resources) {
             self.resources.apply_to(&mut spec)?;
+        }
+        for path in &self.artifacts {
+            if !spec.remote().artifacts.contains(path) {
+                spec.remote_mut().artifacts.push(path.clone());
+            }
         }
         self.describe(&mut spec);
         update_world_size(old, &mut spec);
@@ -282,6 +291,7 @@ impl fmt::Display for JobUpdate {
             when(self.exclude.is_some(), "excluded workers"),
             self.name.as_ref().map(|name| format!("name {name}")),
             when(self.comment.is_some(), "comment"),
+            when(!self.artifacts.is_empty(), "artifacts"),
         ];
         f.write_str(&changes.into_iter().flatten().collect::<Vec<_>>().join(", "))
     }

@@ -50,6 +50,9 @@ impl Capabilities {
     /// The worker runs [coordinated](crate::model::Attempt::is_coordinated) attempts.
     #[doc(hidden)]
     pub const GANGS: Self = Self(32_768);
+    /// The worker lists, stores and restores output files.
+    #[doc(hidden)]
+    pub const OUTPUT_FILES: Self = Self(65_536);
     pub const ALL: Self = Self(
         Self::STREAMS.0
             | Self::BLOBS.0
@@ -102,6 +105,7 @@ impl fmt::Display for Capabilities {
             (Self::PROJECTS, "projects and datasets"),
             (Self::ENVIRONMENTS, "the dependency files and options of feature level 19"),
             (Self::GANGS, "`--launcher command` and coordinated nodes"),
+            (Self::OUTPUT_FILES, "resuming from output files"),
             (Self::UV, "uv"),
             (Self::PIXI, "pixi"),
             (Self::APPTAINER, "apptainer"),

@@ -130,7 +130,8 @@ impl Waiting<'_> {
         let total = self.job.waits_for.len() + blockers.clone().count();
         let lines =
             lines.chain(blockers.map(|(condition, blocker)| self.condition(*condition, blocker)));
-        lines.take(MAX_LISTED).chain(more(total, "in the dependency list")).collect()
+        let output = self.job.awaited_output().filter(|_| total == 0).map(str::to_owned);
+        lines.take(MAX_LISTED).chain(more(total, "in the dependency list")).chain(output).collect()
     }
 
     fn condition(&self, condition: Condition, Blocker { job, tasks }: &Blocker) -> String {

@@ -360,6 +360,13 @@ impl State {
             unreachable!("the attempt is live")
         };
         let level = self.counters.feature_level;
+        // A lost worker cannot say what it has.
+        let is_unknown = ending.reason == EndReason::NodeLost
+            && !attempt.is_before_command()
+            && self.jobs.get(&id.task.job).is_some_and(|it| it.spec.has_files());
+        if ending.has_output || is_unknown {
+            self.record_left_output(id.task);
+        }
         let blameless = ending.blameless && level >= OOM_CAUSES;
         let tail = ending.tail.filter(|it| level >= LOG_TAILS && it.text.len() <= Tail::MAX_LEN);
         let ran_for = ending.ran_for.filter(|_| level >= WORKER_TIMES);
@@ -381,6 +388,7 @@ impl State {
             cuda_code: None,
             lacks_room: ending.lacks_room && level >= WAITING_LEVEL,
             needed_room: ending.needed_room.filter(|_| level >= OUTPUT_FILES_LEVEL),
+            has_output: false,
             blames_peer: ending.blames_peer && level >= COORDINATED_GANGS,
             failed_before_stop: ending.failed_before_stop && level >= COORDINATED_GANGS,
             ..ending

@@ -24,6 +24,12 @@ impl State {
             BlobChange::Commit(commit) => self.commit_blob(commit)?,
             BlobChange::CommitPart(commit) => self.commit_part(commit)?,
             BlobChange::CommitGang(commit) => self.commit_gang(commit)?,
+            BlobChange::Attach(upload) => self.attach_blob(upload)?,
+            BlobChange::Await { job, reason } => self.explain_output_wait(job, reason)?,
+            BlobChange::Provide { job, copies, warning } => {
+                return self.provide_output(job, &copies, warning);
+            }
+            BlobChange::Refuse { job, reason } => return self.refuse_output(job, reason),
             BlobChange::Delete { job, kind } => {
                 self.check_deletable(job, kind)?;
                 self.delete_blobs(job, kind);
@@ -65,7 +71,9 @@ impl State {
             BlobKind::Checkpoint => {
                 self.task_blobs(attempt.task, kind).find(|(old, _)| old.node == node)
             }
-            BlobKind::Artifacts | BlobKind::Log => self.blobs.get(&key).map(|old| (&key, old)),
+            BlobKind::Artifacts | BlobKind::Log | BlobKind::Output => {
+                self.blobs.get(&key).map(|old| (&key, old))
+            }
         };
         if previous.is_some_and(|(old_key, old)| {
             *old_key == key && (old.sequence, old.complete) > (sequence, complete)
@@ -149,8 +157,8 @@ impl State {
         if self.jobs.get(&job).is_some_and(|job| !job.is_finished()) {
             return Err(Rejection::JobUnfinished(job));
         }
-        match self.consumer_of(job).filter(|_| kind.is_none_or(|kind| kind == BlobKind::Artifacts))
-        {
+        let is_input = kind.is_none_or(|it| matches!(it, BlobKind::Artifacts | BlobKind::Output));
+        match self.consumer_of(job).filter(|_| is_input) {
             Some(by) => Err(Rejection::ArtifactsInUse { job, by }),
             None => Ok(()),
         }

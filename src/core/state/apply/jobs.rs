@@ -73,6 +73,7 @@ impl State {
         if let Some((_, previous)) = self.jobs.iter().next_back() {
             job.share_names(previous);
         }
+        self.await_output(&mut job);
         let (blockers, failed) = self.new_blockers(id, &job);
         job.blockers = blockers;
         self.indexes.marked.extend(failed.map(|_| id));

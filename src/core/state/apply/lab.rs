@@ -28,7 +28,7 @@ impl Command {
         match self {
             Command::HoldJob { by, .. } => by.as_str() != Hold::FOR_ROOM,
             Command::ChangeBlobs(BlobChange::Commit(it)) => it.kind != BlobKind::Log,
-            Command::ChangeBlobs(BlobChange::CommitGang(_)) => true,
+            Command::ChangeBlobs(BlobChange::CommitGang(_) | BlobChange::Attach(_)) => true,
             Command::SubmitJob(_)
             | Command::SubmitJobWithFiles { .. }
             | Command::CancelTasks { .. }

@@ -15,6 +15,7 @@ mod keys;
 mod lab;
 mod late_results;
 mod notify;
+mod output_files;
 mod queues;
 mod readers;
 mod refusals;

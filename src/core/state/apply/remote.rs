@@ -1,7 +1,7 @@
 //! Checks that a job's inputs, secrets, service name and model name are available when it is submitted or requeued.
 
-use crate::level::PROTECTION_LEVEL;
-use crate::model::{Input, Job, JobId, Remote, SecretId, UserName};
+use crate::level::{OUTPUT_FILES_LEVEL, PROTECTION_LEVEL};
+use crate::model::{BlobKind, Input, Job, JobId, Remote, SecretId, UserName};
 use crate::state::{Conflict, Rejection, State};
 
 /// Number of model names that stay with one user. Beyond it, the name of the oldest job becomes free.
@@ -62,8 +62,8 @@ impl State {
         }
     }
 
-    /// Checks a request to use another job's artifacts (output files) as input. `user` must own or be a reader of that job, which must
-    /// have or be going to produce artifacts. Returns how many uploads the input will consist of: one per node of each requested task.
+    /// Checks a request to use another job's artifacts or output files as input. `user` must own or be a reader of that job, which must
+    /// have or be going to produce them. Returns how many uploads the input will consist of: one per node of each requested task.
     fn check_input(&self, input: &Input, user: &UserName) -> Result<u64, Rejection> {
         let source = self.jobs.get(&input.job);
         let stored_owner = || self.blobs_of(input.job, None).next().map(|(_, blob)| &blob.owner);
@@ -72,18 +72,23 @@ impl State {
         {
             return Err(Rejection::InputOfOthers(input.job));
         }
+        // Output files are private, because the owner has not named them.
+        let reads_output = self.is_read_by_output(input.job)
+            && source.map(|job| &job.user).or_else(stored_owner).is_none_or(|it| it == user);
         if let Some(source) = source {
             let spec = &source.spec;
-            if spec.remote().artifacts.is_empty() {
+            let is_stored = self.blobs_of(input.job, Some(BlobKind::Artifacts)).next().is_some();
+            let has_late_artifacts = is_stored && self.counters.feature_level >= OUTPUT_FILES_LEVEL;
+            if spec.remote().artifacts.is_empty() && !has_late_artifacts && !reads_output {
                 return Err(Rejection::NoArtifacts(input.job));
             }
             if let Some(task) = input.task.filter(|task| !spec.indices().contains(*task)) {
                 return Err(Rejection::UnknownTask(input.job, task));
             }
-            if !source.is_finished() {
+            if !source.is_finished() || reads_output {
                 return Ok(input.task.map_or(spec.tasks(), |_| 1) * u64::from(spec.nodes()));
             }
         }
-        Ok(self.input_blobs(input)?.len() as u64)
+        if reads_output { Ok(1) } else { Ok(self.input_blobs(input, user)?.len() as u64) }
     }
 }

@@ -8,7 +8,8 @@ impl State {
     pub(super) fn check_resume(&self, spec: &JobSpec, user: &UserName) -> Result<(), Rejection> {
         let Some(resume) = spec.remote().resume else { return Ok(()) };
         let found = self.resumed_checkpoints(spec);
-        if found.is_empty() || found.iter().any(|(.., blob)| blob.owner != *user) {
+        let is_missing = found.is_empty() && spec.remote().resume_output.is_none();
+        if is_missing || found.iter().any(|(.., blob)| blob.owner != *user) {
             return Err(Conflict::NoCheckpoint(resume).into());
         }
         if found.len() > Resume::MAX_CHECKPOINTS {
@@ -41,7 +42,8 @@ impl State {
 
     /// Returns the checkpoints with the index of their new task and their node. It stops after one more than the limit.
     fn resumed_checkpoints(&self, spec: &JobSpec) -> Vec<(u32, u32, BlobRef)> {
-        let Some(Resume { job, task }) = spec.remote().resume else { return Vec::new() };
+        let resume = spec.remote().resume.filter(|_| spec.remote().checkpoint_sync);
+        let Some(Resume { job, task }) = resume else { return Vec::new() };
         let (indices, mut found) = (spec.indices(), Vec::new());
         for (key, blob) in self.blobs_of(job, Some(BlobKind::Checkpoint)) {
             let room = Resume::MAX_CHECKPOINTS + 1 - found.len();

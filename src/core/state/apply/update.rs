@@ -18,6 +18,10 @@ impl State {
         if has_new_limit {
             self.check_new_time_limit(id, old, spec.time_limit)?;
         }
+        let has_new_artifacts = spec.remote().artifacts != old.spec.remote().artifacts;
+        if has_new_artifacts {
+            self.check_new_artifacts(id)?;
+        }
         let mut job =
             Job { spec: Arc::new(spec), revision: old.revision.wrapping_add(1), ..old.clone() };
         if update.dependencies.is_some() {
@@ -31,7 +35,7 @@ impl State {
         }
         self.put_job(id, job);
         self.clear_refusals(id);
-        if has_new_limit {
+        if has_new_limit || has_new_artifacts {
             self.refresh_assignments(id);
         }
         Ok(vec![Event::JobUpdated(id)])
@@ -73,6 +77,19 @@ impl State {
         }
         job.blockers = blockers;
         self.check_no_cycle(id, job)
+    }
+
+    /// Checks that the workers of the job's attempts will store artifacts that are added now.
+    fn check_new_artifacts(&self, id: JobId) -> Result<(), Rejection> {
+        let follows = |attempt: &Attempt| {
+            let [part] = &attempt.parts[..] else { return false };
+            let worker = self.workers.get(&part.slice.worker);
+            worker.is_some_and(|it| it.capabilities.contains(Capabilities::OUTPUT_FILES))
+        };
+        match self.tasks_of(id).find(|(_, task)| !task.attempt().is_none_or(follows)) {
+            Some((task, _)) => Err(Conflict::FixedArtifacts(*task).into()),
+            None => Ok(()),
+        }
     }
 
     /// Checks that a new time limit can be applied to every attempt of the job that is not being stopped.

@@ -135,6 +135,7 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
             let (worker, epoch) = part(&mut words, state, attempt);
             let mut ending = ending(&mut words);
             ending.lacks_room = words.take("no-room");
+            ending.has_output = words.take("has-output");
             ending.needed_room = words.take("needs-memory").then(|| {
                 Box::new(crate::model::Room { memory: Bytes::from_gib(1), ..Default::default() })
             });
@@ -430,6 +431,7 @@ fn job_option(spec: &mut JobSpec, word: &str, words: &mut Words) {
         "resume" => {
             let (job, task) = (words.parse(), words.take("task").then(|| words.parse()));
             spec.remote_mut().resume = Some(crate::model::Resume { job, task });
+            spec.remote_mut().resume_output = words.take("output").then(Default::default);
         }
         "secret" => spec.remote_mut().secrets.push(words.parse()),
         "service" => spec.remote_mut().service.get_or_insert_default().name = words.parse(),
@@ -729,12 +731,37 @@ fn target(words: &mut Words) -> Target {
 }
 
 /// Parses `gc EPOCH`, `expire JOB`, `delete JOB KIND|all`, or `[part|gang] KIND ATTEMPT NAME SIZE [and NAME SIZE]... [on WORKER]
-/// [epoch N] [seq N] [gc EPOCH]`.
+/// [epoch N] [seq N] [gc EPOCH]`. For output files: `attach ATTEMPT OWNER NAME SIZE [partial]`, `await|refuse JOB WORD` or
+/// `provide JOB [from ATTEMPT]`.
 fn blob_change(words: &mut Words, state: &State) -> BlobChange {
     let (is_part, is_gang) = (words.take("part"), words.take("gang"));
     let kind = match words.next() {
         "gc" => return BlobChange::AdvanceGcEpoch { from: words.parse() },
         "expire" => return BlobChange::Expire { job: words.parse() },
+        "attach" => {
+            let key = crate::model::BlobKey::new(BlobKind::Output, words.parse(), 0);
+            let (owner, tree) = (crate::model::UserName::new(words.next()), words.tree());
+            let (complete, gc_epoch) = (!words.take("partial"), state.counters.gc_epoch);
+            return BlobChange::Attach(crate::model::LateUpload {
+                key,
+                owner,
+                tree,
+                complete,
+                array: false,
+                gc_epoch,
+            });
+        }
+        "await" => return BlobChange::Await { job: words.parse(), reason: words.parse() },
+        "refuse" => return BlobChange::Refuse { job: words.parse(), reason: words.parse() },
+        "provide" => {
+            let job = words.parse();
+            let from = words
+                .take("from")
+                .then(|| crate::model::BlobKey::new(BlobKind::Output, words.parse(), 0));
+            let copies =
+                Vec::from_iter(from.map(|from| crate::model::BlobCopy { from, task: 0, node: 0 }));
+            return BlobChange::Provide { job, copies, warning: None };
+        }
         "delete" => {
             return BlobChange::Delete {
                 job: words.parse(),

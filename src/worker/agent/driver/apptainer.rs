@@ -46,7 +46,7 @@ pub fn launch(settings: Settings, work: &Work, container: Container) -> Launch {
     let mut volumes = Vec::from_iter(work.volumes.clone());
     volumes.extend(work.steps.iter().flat_map(|steps| steps.volumes.clone()));
     let files = work.working_dir.iter().filter(|_| work.files.is_some());
-    volumes.extend(files.map(|dir| (dir.clone(), dir.clone())));
+    volumes.extend(files.map(|dir| (work.host_dir.as_ref().unwrap_or(dir).clone(), dir.clone())));
     let checkpoints = launch.checkpoints.map(|it| it.within(&container.volumes));
     let instance = Instance {
         container,

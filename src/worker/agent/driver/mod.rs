@@ -30,6 +30,8 @@ pub struct Work {
     pub env: BTreeMap<String, String>,
     /// The working directory. Defaults to the submit directory if it exists on this worker, otherwise to the user's home.
     pub working_dir: Option<String>,
+    /// Where the submitted files are on the host, if the job sees them at another path.
+    pub host_dir: Option<String>,
     /// The UUIDs of the job's GPUs, in device order.
     pub gpus: Vec<String>,
     /// The GPU indices to put in the job's `CUDA_VISIBLE_DEVICES`. If `None`, that variable lists the GPUs' UUIDs instead.

@@ -215,6 +215,7 @@ pub mod testing {
             argv: vec!["python".to_owned(), "train.py".to_owned()],
             env: BTreeMap::new(),
             working_dir: None,
+            host_dir: None,
             gpus: Vec::new(),
             gpu_indices: None,
             vram: None,

@@ -222,7 +222,7 @@ pub fn stdio_files(
     let dirs = match spec.container.as_ref().filter(|_| spec.uses_container()) {
         None => launch.preferred_dir.iter().chain([&launch.working_dir]).cloned().collect(),
         Some(container) => {
-            let inside = work.working_dir.clone();
+            let inside = work.host_dir.clone().or(work.working_dir.clone());
             let mounted = inside.as_ref().and_then(|it| host_path(it.as_ref(), &container.volumes));
             let home = work.account.as_ref().map(|it| it.home.clone());
             let home = home.or_else(|| env::var("HOME").ok());

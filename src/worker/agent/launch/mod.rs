@@ -122,7 +122,7 @@ impl LaunchBuilder {
 
     pub fn capabilities(&self) -> Capabilities {
         let apptainer = self.apptainer.as_ref().map(|_| Capabilities::APPTAINER);
-        let optional = Capabilities::PREPARATION | Capabilities::GANGS;
+        let optional = Capabilities::PREPARATION | Capabilities::GANGS | Capabilities::OUTPUT_FILES;
         system::programs::capabilities() | optional | apptainer.unwrap_or_default()
     }
 
@@ -240,7 +240,7 @@ impl LaunchBuilder {
             }
         };
         if let Some(checkpoints) = &mut launch.checkpoints
-            && let Some(dir) = staged.and_then(|it| it.plan.checkpoint_dir.as_ref())
+            && let Some(dir) = staged.and_then(|it| it.directories.checkpoint_host(&it.plan))
         {
             checkpoints.outside = Some(dir.to_string_lossy().into_owned());
         }
@@ -262,6 +262,7 @@ impl LaunchBuilder {
         if self.protection == Some(true) {
             launch.scratch = self.scratch.plan(&self.cluster, spec, &launch);
         }
+        launch.scratch.working_dir = work.host_dir.clone().filter(|_| container.is_none());
         if !attempt.is_preparation() {
             launch.hooks = self.config.hooks.clone();
         }
@@ -309,7 +310,9 @@ impl LaunchBuilder {
     fn use_staged(&self, work: &mut Work, Staged { plan, directories, .. }: &Staged) {
         work.account.clone_from(&plan.account);
         if directories.is_private {
-            work.working_dir = Some(driver::path_text(&self.dir.attempt(work.attempt).files()));
+            let host = driver::path_text(&self.dir.attempt(work.attempt).files());
+            work.host_dir = directories.earlier_path.as_ref().map(|_| host.clone());
+            work.working_dir = directories.earlier_path.clone().or(Some(host));
             // The files are already downloaded. An entry without an archive tells the Docker driver to mount their directory.
             work.files = Some(Files { packed: None, ..Files::new(bytes::Bytes::new()) });
         }
@@ -340,6 +343,7 @@ impl LaunchBuilder {
                 .map_or_else(|| spec.command.clone(), |sweep| sweep.command(&spec.command, index)),
             env,
             working_dir: spec.working_dir.clone(),
+            host_dir: None,
             files: None,
             gpus: slice.gpus.iter().map(|grant| grant.gpu.to_string()).collect(),
             gpu_indices: None,

@@ -50,6 +50,7 @@ impl ScratchPlanner {
         Scratch {
             tmp: root.map(|it| it.join(format!("{TMPDIR_PREFIX}{:.10}", hash.as_str()))),
             shared_memory: self.can_mount && launch.container.is_none() && !needs_host,
+            working_dir: None,
         }
     }
 }

@@ -170,7 +170,7 @@ impl Surveyor {
         let mut others = if is_complete { places::shared(data, &mounts) } else { Vec::new() };
         for Job { launch, .. } in jobs {
             let dirs = launch.preferred_dir.iter().chain(launch.env.get("HOME"));
-            others.extend(dirs.chain([&launch.working_dir]).map(PathBuf::from));
+            others.extend(dirs.chain([launch.host_working_dir()]).map(PathBuf::from));
             others.extend([env::temp_dir(), data.root().to_owned()]);
         }
         for dir in others.iter().chain(self.found.keys()).filter_map(|it| mounts.local(it)) {

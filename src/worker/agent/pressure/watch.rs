@@ -264,7 +264,7 @@ impl Watch {
         let dirs = launch.env.get("HOME").into_iter().chain(&launch.preferred_dir);
         !self.place.is_optional
             || self.ledger.size(launch.attempt) > 0
-            || places::devices(dirs.chain([&launch.working_dir])).contains(&self.place.device)
+            || places::devices(dirs.chain([launch.host_working_dir()])).contains(&self.place.device)
     }
 
     fn judge(&self, attempt: AttemptId, jobs: &[Job]) -> Verdict {

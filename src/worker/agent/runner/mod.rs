@@ -323,7 +323,7 @@ impl Runner {
     }
 
     pub fn has_terminated(&self) -> bool {
-        self.termination.is_complete(self.attempts.is_empty())
+        self.termination.is_complete(self.attempts.is_empty() && self.transfers.has_handed_over())
     }
 
     pub fn record_contact(&mut self, sent: BootTime) {
@@ -369,6 +369,7 @@ impl Runner {
 
     pub async fn on_heartbeat(&mut self) {
         self.cleaner.update_deletions(self.supervisor.dir());
+        self.transfers.hand_over(self.termination.is_announced() && self.attempts.is_empty());
         // Probe the disk, so that no job has to fail to show that it is still full.
         if self.health.is_probe_due() {
             self.attempts.needs_report = true;
@@ -707,6 +708,8 @@ impl Runner {
         if self.termination.announce(left) {
             warn!(%left, "termination notice received; stopping all jobs so that they can be requeued");
             self.attempts.needs_report = true;
+            // The jobs must be free to run elsewhere first.
+            self.transfers.stores_output = false;
             for attempt in self.attempts.live().map(|(id, _)| id).collect::<Vec<_>>() {
                 let cause = StopCause::Ordered(StopReason::Preempted);
                 self.send(attempt, lifecycle::Event::Stop(cause)).await;

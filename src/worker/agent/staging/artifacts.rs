@@ -26,8 +26,17 @@ struct LinkCheck<'a> {
 pub fn read(plan: Plan, sink: &mut dyn Sink) -> blob::Result<Walked> {
     user::switch_thread(plan.account.as_ref())?;
     let dir = user::WorkingDir::open(&plan.working_dir.unwrap_or_default(), plan.alias)?;
+    read_in(&dir, &plan.artifacts, sink)
+}
+
+/// Adds what `patterns` name in `dir` to `sink`. Call it as the job's user.
+pub fn read_in(
+    dir: &user::WorkingDir,
+    patterns: &[String],
+    sink: &mut dyn Sink,
+) -> blob::Result<Walked> {
     let mut paths = Vec::new();
-    for pattern in &plan.artifacts {
+    for pattern in patterns {
         paths.extend(glob::expand(dir.root(), Path::new(pattern))?);
     }
     let uploaded = paths.iter().filter_map(|path| blob::relative_path(path).ok()).into_set();
@@ -35,7 +44,7 @@ pub fn read(plan: Plan, sink: &mut dyn Sink) -> blob::Result<Walked> {
     let mut walked = blob::walk(dir.root(), &paths, WalkOptions::default(), &mut check)?;
     walked.skipped.append(&mut check.notes);
     // A wildcard also matches broken links.
-    let is_named = |path: &PathBuf| plan.artifacts.iter().any(|it| Path::new(it) == path);
+    let is_named = |path: &PathBuf| patterns.iter().any(|it| Path::new(it) == path);
     let (named, matched): (Vec<_>, Vec<_>) = walked.missing.drain(..).partition(is_named);
     walked.missing = named;
     walked.skipped.extend(matched.iter().take(MAX_DANGLING).map(|path| {

@@ -43,6 +43,8 @@ pub struct Client {
     pub attempt: AttemptId,
     /// The index of the job's dataset whose chunks are read, or `None` for the chunks of the job's owner.
     pub dataset: Option<u32>,
+    /// Whether it uploads output files, which it may also do after the attempt has ended.
+    pub stores_output: bool,
     /// The client that reads once the receiver is closed, because the attempt no longer waits.
     pub fallback: Option<(watch::Receiver<()>, Arc<Client>)>,
     /// The current connection to the controllers; `None` while the worker has no session with a leader.
@@ -69,6 +71,13 @@ impl Connection {
             Some(index) => Scope::Dataset { worker, attempt, index },
             None => Scope::Attempt { worker, attempt },
         })
+    }
+
+    fn upload_store(&self, attempt: AttemptId, stores_output: bool) -> Arc<dyn ChunkStore> {
+        match stores_output {
+            true => self.blobs.chunks(Scope::Output { worker: self.worker, attempt }),
+            false => self.chunks(attempt, None),
+        }
     }
 }
 
@@ -177,12 +186,17 @@ impl Client {
 
 impl ChunkStore for Client {
     fn missing(&self, hashes: Vec<BlobHash>) -> Answer<Vec<BlobHash>> {
-        self.retry(move |it, attempt| it.chunks(attempt, None).missing(hashes.clone()))
+        let stores_output = self.stores_output;
+        self.retry(move |it, attempt| {
+            it.upload_store(attempt, stores_output).missing(hashes.clone())
+        })
     }
 
     fn put(&self, chunks: Vec<Bytes>) -> Answer<()> {
-        let (Client { transferred, keep_in, .. }, sent) = (self.clone(), chunks.clone());
-        let put = self.retry(move |it, attempt| it.chunks(attempt, None).put(sent.clone()));
+        let (Client { transferred, keep_in, stores_output, .. }, sent) =
+            (self.clone(), chunks.clone());
+        let put = self
+            .retry(move |it, attempt| it.upload_store(attempt, stores_output).put(sent.clone()));
         Box::pin(async move {
             put.await?;
             transferred.fetch_add(chunks.iter().map(|it| it.len() as u64).sum(), Relaxed);

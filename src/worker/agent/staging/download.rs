@@ -4,6 +4,7 @@
 //! leaves no attempt behind, and a restarted agent simply begins it again.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, DirBuilder, File, Permissions},
     io::{self, Write as _},
     os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, chown},
@@ -20,6 +21,7 @@ use super::{
     cache::Cache,
     checkpoint::{self, Output, Ownership, Setup, TaskDir},
     client::{Client, is_store_failure},
+    continuation::Continuation,
     datasets::{self, DatasetDownload},
     fills::Fills,
     large_files,
@@ -29,7 +31,7 @@ use super::{
     user::{self, io_error},
 };
 use crate::data::attempt_dir::{
-    self, AttemptDir, CHECKPOINTS, DataDir, EXPENDABLE, create_private, output_files,
+    self, AttemptDir, CHECKPOINTS, DataDir, EXPENDABLE, create_private, given,
 };
 use crate::data::secrets::SecretEnv;
 use crate::data::settings::steps;
@@ -65,7 +67,7 @@ pub struct Staged {
     _task_dir: Option<TaskDir>,
     /// Keeps the datasets from being evicted before the shim holds them.
     pub dataset_locks: Vec<File>,
-    /// The result of [`output_files::record_given`].
+    /// The result of [`given::record`].
     pub given_at: Duration,
 }
 
@@ -184,13 +186,30 @@ impl Download {
         let (mut plan, mut directories) =
             Plan::new(&self.assignment, account.cloned(), &target, has_submit_dir)
                 .map_err(anyhow::Error::msg)?;
+        let stored = self.list_downloads().await?;
+        let (mut continuation, mut checkpoint_notices) = (Continuation::default(), Vec::new());
+        if directories.is_private && (remote.resumable || remote.resume_output.is_some()) {
+            let store = self.store(owner);
+            continuation = Box::pin(Continuation::read(&store, &self.assignment, &stored))
+                .await
+                .context("cannot resume")?;
+            let kept = continuation.keep_path(&mut plan, &mut directories, spec.uses_container());
+            checkpoint_notices.extend(Box::pin(kept).await);
+        }
+        if stored.has_earlier_output && stored.checkpoints.is_empty() && directories.is_private {
+            let job = attempt.task.job;
+            checkpoint_notices.push(format!(
+                "an earlier attempt left output files, but this one starts without them; `drigs artifacts --output-files {job}` lists them, and with --resumable every attempt continues from the one before"
+            ));
+        }
+        let continuation = Arc::new(continuation);
         let mut is_new =
             plan.checkpoint_dir.as_ref().is_some_and(|it| it.starts_with(target.path()));
         let mut task_dir = None;
-        if is_new && !spec.uses_container() {
+        if is_new && !spec.uses_container() && !remote.resumable {
             let cluster = self.client.cluster_id().await.map_err(blob::Error::from)?;
             let inherited = match remote.resume {
-                Some(_) => Box::pin(self.earlier_task_dir(owner)).await?,
+                Some(_) => Box::pin(self.earlier_task_dir(owner, &stored.checkpoints)).await?,
                 None => None,
             };
             let names =
@@ -231,22 +250,50 @@ impl Download {
             let extracted = Box::pin(self.fetch_files(files, &draft, owner));
             extracted.await.context("cannot download the job's files")?;
         }
-        let (mut checkpoint_notices, mut ownership) = (Vec::new(), Ownership::default());
-        let snapshots = match !remote.inputs.is_empty() || remote.checkpoint_sync {
-            true => self.fetch_inputs(&plan, &draft, &self.store(owner)).await?,
-            false => Vec::new(),
-        };
+        if continuation.keeps_times() {
+            let (continuation, draft) = (continuation.clone(), draft.clone());
+            let seen = directories
+                .earlier_path
+                .as_ref()
+                .map_or_else(|| draft.target.files(), PathBuf::from);
+            spawn_blocking(move || continuation.date_upload(&draft.path, &seen))
+                .await?
+                .with_context(unwritable)?;
+        }
+        let (mut ownership, snapshots) = (Ownership::default(), stored.checkpoints);
+        for nodes in stored
+            .inputs
+            .chunk_by(|a, b| (a.job, &a.path, &a.directory) == (b.job, &b.path, &b.directory))
+        {
+            fetch_input(nodes, &plan, &draft, &self.store(owner)).await?;
+        }
+        let dataset_locks = self.fetch_datasets(&draft).await?;
         // What earlier attempts have left is restored afterwards, because it counts as output.
         let (own, discards_output) = (draft.clone(), remote.discard_output);
         let recorded = spawn_blocking(move || own.record_files(discards_output)).await?;
-        let given_at = recorded.with_context(unwritable)?;
+        let mut given_at = recorded.with_context(unwritable)?;
+        let (own, size) = (draft.clone(), Bytes(continuation.size()));
+        if size.0 > 0 {
+            blob::on_thread(move || own.shortfall.ensure_space(&own.enter_files()?, size)).await?;
+        }
+        let own = draft.clone();
+        let restored = continuation.restore(Arc::new(move || own.enter_files()));
+        Box::pin(restored)
+            .await
+            .context("cannot restore the output files of the earlier attempt")?;
         if let Some(path) = plan.checkpoint_dir.clone() {
             let results_file =
                 data::results::path(&draft.target, spec.uses_container() || account.is_some());
             // This node's own version of a file is written last.
             for tree in snapshots.iter().rev() {
-                let restored =
-                    Box::pin(self.restore_outputs(owner, *tree, &plan, &draft, &results_file));
+                let kept = continuation.kept_below(Path::new(""));
+                let restored = Box::pin(self.restore_outputs(
+                    owner,
+                    *tree,
+                    &plan,
+                    &draft,
+                    (&results_file, kept),
+                ));
                 let context = "cannot restore the artifacts and results of the earlier attempt";
                 match restored.await.map_err(|error| explain_denial(error, &plan)) {
                     // The job can still resume from its checkpoint.
@@ -258,7 +305,9 @@ impl Download {
             }
             (setup.results_file, setup.interval) =
                 (Some(results_file), spec.checkpoint.as_ref().map(|it| it.interval));
-            setup.is_gang = plan.is_coordinated;
+            (setup.is_gang, setup.keeps_times) = (plan.is_coordinated, continuation.keeps_times());
+            let synced = blob::edits::synced_dir(spec, attempt.task.index);
+            setup.kept = synced.map(|it| continuation.kept_below(&it)).unwrap_or_default();
             let (store, enter) = (self.store(owner), draft.clone().checkpoint_opener(path));
             let restored = checkpoint::restore(&store, &snapshots, enter, is_new, &mut setup);
             checkpoint_notices
@@ -272,7 +321,12 @@ impl Download {
             let written = spawn_blocking(move || setup.write(&draft.path)).await?;
             written.with_context(unwritable)?;
         }
-        let dataset_locks = self.fetch_datasets(&draft).await?;
+        if directories.is_private && (continuation.has_files() || !snapshots.is_empty()) {
+            let own = draft.clone();
+            given_at = spawn_blocking(move || given::record_restored(&own.path))
+                .await?
+                .with_context(unwritable)?;
+        }
         if plan.is_coordinated && plan.has_results() {
             Box::pin(record_given(ownership, &plan, &draft)).await.with_context(unwritable)?;
         }
@@ -292,9 +346,12 @@ impl Download {
 
     /// Returns the name of the [`TaskDir`] in which the task's snapshot was saved. Checkpoints record their own absolute paths, so
     /// a job that resumes another needs the same directory.
-    async fn earlier_task_dir(&self, owner: Option<&str>) -> anyhow::Result<Option<String>> {
+    async fn earlier_task_dir(
+        &self,
+        owner: Option<&str>,
+        stored: &[TreeRef],
+    ) -> anyhow::Result<Option<String>> {
         let find = async {
-            let stored = self.client.downloads().await.map_err(blob::Error::from)?.checkpoints;
             let Some(snapshot) = stored.first() else { return Ok(None) };
             TaskDir::name_in(&Tree::open(&self.store(owner), snapshot.root).await?).await
         };
@@ -307,7 +364,7 @@ impl Download {
         snapshot: TreeRef,
         plan: &Plan,
         draft: &Arc<Draft>,
-        results_file: &Path,
+        (results_file, kept): (&Path, BTreeSet<PathBuf>),
     ) -> blob::Result<()> {
         let store = self.store(owner);
         let dirs = [plan.working_dir.clone(), results_file.parent().map(Path::to_owned)];
@@ -326,7 +383,9 @@ impl Download {
                 }
                 draft.enter(&path)
             });
-            checkpoint::restore_outputs(&store, snapshot, plan.node, output, enter, is_new).await?;
+            let kept = if output == Output::Artifacts { kept.clone() } else { BTreeSet::new() };
+            checkpoint::restore_outputs(&store, snapshot, plan.node, output, enter, is_new, kept)
+                .await?;
         }
         Ok(())
     }
@@ -413,23 +472,20 @@ impl Download {
         Ok(locks)
     }
 
-    /// Downloads the artifacts of other jobs, and returns the snapshots of the task's checkpoint directory.
-    async fn fetch_inputs(
-        &self,
-        plan: &Plan,
-        draft: &Arc<Draft>,
-        cached: &Arc<dyn ChunkStore>,
-    ) -> anyhow::Result<Vec<TreeRef>> {
-        let listed = self.client.downloads().await.map_err(blob::Error::from);
-        let Downloads { inputs, checkpoints } =
-            listed.context("cannot find the job's inputs and checkpoints")?;
-
-        for nodes in
-            inputs.chunk_by(|a, b| (a.job, &a.path, &a.directory) == (b.job, &b.path, &b.directory))
+    /// Asks the controllers what the attempt gets besides its upload, unless that can only be nothing.
+    async fn list_downloads(&self) -> anyhow::Result<Downloads> {
+        let Assignment { attempt, spec, .. } = &self.assignment;
+        let remote = spec.remote();
+        let is_retry = attempt.number > 1 && spec.has_files() && !attempt.is_preparation();
+        if remote.inputs.is_empty()
+            && !remote.checkpoint_sync
+            && remote.resume.is_none()
+            && !is_retry
         {
-            fetch_input(nodes, plan, draft, cached).await?;
+            return Ok(Downloads::default());
         }
-        Ok(checkpoints)
+        let listed = self.client.downloads().await.map_err(blob::Error::from);
+        listed.context("cannot find the job's inputs and checkpoints")
     }
 }
 
@@ -480,7 +536,7 @@ impl Draft {
         if discards_output {
             create_private(&self.path.join(EXPENDABLE))?;
         }
-        output_files::record_given(&self.path)
+        given::record(&self.path)
     }
 
     /// Returns a function that opens the checkpoint directory `path`, and creates it if necessary.

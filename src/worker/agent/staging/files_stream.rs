@@ -9,7 +9,7 @@ use super::{
     plan::Plan,
     user::{self, WorkingDir, io_error},
 };
-use crate::data::attempt_dir::DataDir;
+use crate::data::attempt_dir::{AttemptDir, DataDir};
 use crate::system::{account::Account, env::JOB_USER};
 use drigs_client::api::{ApiError, stream::Duplex};
 use drigs_client::blob;
@@ -19,6 +19,7 @@ const FRAME_BYTES: usize = 256 << 10;
 
 /// An attempt's working directory, and the account with whose rights it is read.
 pub struct Location {
+    pub(super) dir: AttemptDir,
     account: Option<Account>,
     place: Place,
     /// Set for a node of a gang that stores results.
@@ -98,15 +99,30 @@ impl Location {
             }
         };
         if path != data_dir.attempt(id).files() {
-            return Ok(Location { account, gang, place: Place::Chosen { preferred, path, alias } });
+            return Ok(Location {
+                dir,
+                account,
+                gang,
+                place: Place::Chosen { preferred, path, alias },
+            });
         }
         let names = alias.into_iter().chain([path]).collect();
         let files = WorkingDir { dir: user::open_dir(&dir.files())?, names };
-        Ok(Location { account, gang, place: Place::Private(files) })
+        Ok(Location { dir, account, gang, place: Place::Private(files) })
+    }
+
+    /// Returns the working directory, if DRIGS made it.
+    pub(super) fn own_dir(&self) -> Result<&WorkingDir, &Path> {
+        match &self.place {
+            Place::Private(dir) => Ok(dir),
+            Place::Chosen { preferred, path, .. } => {
+                Err(preferred.as_ref().filter(|it| it.is_dir()).unwrap_or(path))
+            }
+        }
     }
 
     /// Switches the calling thread to the job's user, and opens the working directory.
-    fn enter(self) -> blob::Result<WorkingDir> {
+    pub(super) fn enter(self) -> blob::Result<WorkingDir> {
         user::switch_thread(self.account.as_ref())?;
         match self.place {
             Place::Private(dir) => Ok(dir),

@@ -6,6 +6,7 @@ mod cache;
 mod capture;
 mod checkpoint;
 mod client;
+mod continuation;
 mod datasets;
 mod download;
 pub mod files_stream;
@@ -14,6 +15,7 @@ mod glob;
 mod large_files;
 mod log;
 mod merge;
+mod output;
 pub mod path_check;
 mod plan;
 mod space;
@@ -27,6 +29,7 @@ pub use self::{
     checkpoint::sweep as sweep_checkpoints,
     client::Connection,
     download::{Failure, Staged},
+    output::OutputService,
     plan::{Plan, host_path, needs_staging},
     transfers::{Event, Transfers},
 };

@@ -47,6 +47,9 @@ pub struct Plan {
     /// Whether the nodes store one snapshot and one set of artifacts together.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_coordinated: bool,
+    /// Whether `checkpoint_dir` is the whole working directory, of which snapshots have the output files.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_resumable: bool,
 }
 
 /// The directories of an attempt as the job sees them.
@@ -57,6 +60,22 @@ pub struct Directories {
     pub checkpoint_dir: Option<String>,
     /// Additional bind mounts of a container, from host path to container path.
     pub volumes: BTreeMap<String, String>,
+    /// The path at which the job sees its private working directory, if that is the path of an earlier attempt.
+    pub earlier_path: Option<String>,
+    /// The checkpoint directory that a [resumable](Plan::is_resumable) job has named, relative to its working directory.
+    named_checkpoint_dir: Option<PathBuf>,
+}
+
+impl Directories {
+    /// Returns the host path of the job's `$DRIGS_CHECKPOINT_DIR`, if that is synced.
+    pub fn checkpoint_host(&self, plan: &Plan) -> Option<PathBuf> {
+        let synced = plan.checkpoint_dir.clone()?;
+        if plan.is_resumable {
+            Some(synced.join(self.named_checkpoint_dir.as_ref()?))
+        } else {
+            Some(synced)
+        }
+    }
 }
 
 /// Whether a job must be staged before it starts. Staging downloads the job's files, inputs and secrets. It also records the job's
@@ -79,7 +98,10 @@ pub fn needs_secrets(spec: &JobSpec) -> bool {
 /// Whether the job has inputs, artifacts or synced checkpoints.
 pub fn moves_data(spec: &JobSpec) -> bool {
     let remote = spec.remote();
-    !remote.artifacts.is_empty() || !remote.inputs.is_empty() || remote.checkpoint_sync
+    !remote.artifacts.is_empty()
+        || !remote.inputs.is_empty()
+        || remote.checkpoint_sync
+        || remote.resume.is_some()
 }
 
 impl Plan {
@@ -106,6 +128,7 @@ impl Plan {
         let existing = spec.working_dir.as_ref().or(submit_dir).map(PathBuf::from);
         let is_private = spec.has_files()
             || spec.project().links_datasets()
+            || remote.depends_on_output_files()
             || (needs_dir && existing.is_none());
         let inside = if is_private { Some(dir.files()) } else { existing };
         let on_host = |path: &Path| match container {
@@ -120,26 +143,24 @@ impl Plan {
             ));
         }
         let alias = inside.clone().filter(|it| Some(it) != working_dir.as_ref());
-        let index = assignment.attempt.task.index;
-        let artifacts = match &spec.sweep {
-            Some(sweep) => {
-                remote.artifacts.iter().map(|it| sweep.path(it, index, glob::escape)).collect()
-            }
-            None => remote.artifacts.clone(),
-        };
         let mut plan = Plan {
             account,
             working_dir,
             alias,
-            artifacts,
+            artifacts: artifacts_of(assignment),
             optional_artifacts: remote.optional_artifacts,
             checkpoint_dir: None,
             node: *node,
             nodes: *nodes,
             is_coordinated: assignment.is_coordinated,
+            is_resumable: remote.resumable,
         };
         let mut directories = Directories { is_private, ..Directories::default() };
-        if remote.checkpoint_sync {
+        if remote.resumable {
+            plan.checkpoint_dir = Some(dir.files());
+            directories.checkpoint_dir = named.as_ref().map(|it| path_text(&dir.files().join(it)));
+            directories.named_checkpoint_dir = named;
+        } else if remote.checkpoint_sync {
             let private = dir.path().join(CHECKPOINTS);
             let seen = named.map_or(private.clone(), |it| inside.unwrap_or_default().join(it));
             let mut seen: PathBuf = seen.components().collect();
@@ -163,6 +184,29 @@ impl Plan {
         Ok((plan, directories))
     }
 
+    /// Makes the job see its private working directory at `path`.
+    pub fn show_at(&mut self, path: &Path, directories: &mut Directories) {
+        self.alias.get_or_insert_with(|| path.to_owned());
+        directories.earlier_path = Some(path_text(path));
+        if let Some(named) = &directories.named_checkpoint_dir {
+            directories.checkpoint_dir = Some(path_text(&path.join(named)));
+        }
+    }
+
+    /// Gives a running attempt other artifacts, and returns its new plan. Blocks.
+    pub fn replace_artifacts(dir: &AttemptDir, artifacts: Vec<String>) -> io::Result<Plan> {
+        let (mut plan, launch) = (Plan::read(dir)?.unwrap_or_default(), dir.prepared()?.launch);
+        if plan.working_dir.is_none() && !launch.is_contained() {
+            let preferred = launch.preferred_dir.filter(|it| Path::new(it).is_dir());
+            plan.working_dir = Some(preferred.unwrap_or(launch.working_dir).into());
+            plan.account = launch.account;
+        }
+        (plan.artifacts, plan.nodes) = (artifacts, plan.nodes.max(1));
+        // Without the record, a restarted agent only adds them again.
+        let _ = dir.write_record(PLAN_FILE, &plan);
+        Ok(plan)
+    }
+
     /// Reads an attempt's `staging.json`, which says where its files are and what to upload. Returns `None` if there is no such
     /// file, as for a job that transfers no files.
     pub fn read(dir: &AttemptDir) -> io::Result<Option<Plan>> {
@@ -182,19 +226,33 @@ impl Plan {
         };
         let names = self.alias.iter().chain([used]).cloned().collect();
         let top = WorkingDir { dir: user::open_dir(&dir.files())?, names };
-        let mut paths = Vec::from_iter(self.checkpoint_dir.clone());
+        let inside = self.declared_paths(&top)?;
+        let found = inside.iter().filter_map(|it| dir.files().join(it).symlink_metadata().ok());
+        inodes.extend(found.map(|it| it.ino()));
+        Ok(inodes)
+    }
+
+    /// Returns the real paths of the artifacts and checkpoints in the working directory `top`. Blocks.
+    pub fn declared_paths(&self, top: &WorkingDir) -> blob::Result<Vec<PathBuf>> {
+        let mut paths = Vec::from_iter(self.checkpoint_dir.clone().filter(|_| !self.is_resumable));
         for pattern in &self.artifacts {
             paths.extend(glob::expand(top.root(), Path::new(pattern))?);
         }
-        let inside = paths.iter().filter_map(|it| top.root().resolve(it).ok().flatten());
-        let found = inside.filter_map(|it| dir.files().join(it).symlink_metadata().ok());
-        inodes.extend(found.map(|it| it.ino()));
-        Ok(inodes)
+        Ok(paths.iter().filter_map(|it| top.root().resolve(it).ok().flatten()).collect())
     }
 
     /// Whether the job has artifacts or checkpoints to upload.
     pub fn has_results(&self) -> bool {
         !self.artifacts.is_empty() || self.checkpoint_dir.is_some()
+    }
+}
+
+/// Returns the patterns of the attempt's artifacts, with its sweep values.
+pub fn artifacts_of(Assignment { spec, attempt, .. }: &Assignment) -> Vec<String> {
+    let all = spec.remote().artifacts.iter();
+    match &spec.sweep {
+        Some(sweep) => all.map(|it| sweep.path(it, attempt.task.index, glob::escape)).collect(),
+        None => all.cloned().collect(),
     }
 }
 

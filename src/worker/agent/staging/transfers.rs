@@ -21,18 +21,19 @@ use super::{
     download::{Download, Failure, Staged},
     fills::Fills,
     log,
-    plan::Plan,
-    upload::{RoomWaits, UPLOADED, Upload},
+    output::{Handover, OutputService},
+    plan::{self, Plan},
+    upload::{Exited, RoomWaits, UPLOADED, Upload},
 };
 use crate::agent::config::Config;
 use crate::data::attempt_dir::{DataDir, KEEP, create_private, remove_tree};
-use crate::data::curves;
+use crate::data::{curves, handover};
 use crate::system::{
     account::Account,
     clock::{time_until_past, wall_clock},
 };
 use drigs_client::spawn_blocking;
-use drigs_core::model::{Assignment, AttemptId, Bytes, EndReason, Ending, JobId};
+use drigs_core::model::{Assignment, AttemptId, Bytes, EndReason, Ending, JobId, Millis};
 
 /// How long the download of a job's input data is retried while the cluster's file store is failing. Giving up early is cheap,
 /// because the job has not started yet and its task is simply scheduled again.
@@ -56,6 +57,10 @@ pub struct Transfers {
     pub fills: Arc<Fills>,
     budget: Arc<log::Budget>,
     checkpoint_budget: u64,
+    /// Whether each attempt's output files are stored at its end.
+    pub stores_output: bool,
+    output_age: Option<Millis>,
+    handover: Option<Handover>,
     connection: watch::Sender<Option<Arc<Connection>>>,
     tasks: JoinSet<Option<Finished>>,
     active: BTreeMap<AttemptId, Transfer>,
@@ -88,7 +93,7 @@ struct Transfer {
     client: Client,
     staged: Option<Box<Staged>>,
     /// Tells an upload that its job has exited.
-    exit: Option<oneshot::Sender<(Ending, bool)>>,
+    exit: Option<oneshot::Sender<Exited>>,
     has_results: bool,
     /// Holds the job's datasets.
     _locks: Vec<File>,
@@ -104,6 +109,9 @@ impl Transfers {
             cache: Cache::new(dir.root(), config.cache_size.0),
             budget: log::Budget::new(config.ephemeral),
             checkpoint_budget: config.checkpoint_budget.0,
+            stores_output: config.ephemeral,
+            output_age: config.output_age,
+            handover: None,
             connection: watch::Sender::new(None),
             tasks: JoinSet::new(),
             room: Arc::default(),
@@ -119,6 +127,27 @@ impl Transfers {
     /// Sets the controller connection that downloads and uploads use. With `None`, they wait for the next connection.
     pub fn set_connection(&self, connection: Option<Connection>) {
         self.connection.send_replace(connection.map(Arc::new));
+    }
+
+    pub fn output_service(&self) -> OutputService {
+        let client = Client {
+            stores_output: true,
+            ..self.client(AttemptId::preparation(JobId(0), 0), DOWNLOAD_RETRY)
+        };
+        OutputService { dir: self.dir.clone(), client, max_age: self.output_age }
+    }
+
+    /// Begins to store the output files of all finished attempts, if `drigs leave` has asked for that, or once `is_terminating`.
+    pub fn hand_over(&mut self, is_terminating: bool) {
+        let is_requested =
+            handover::Status::read(self.dir.root()) == Some(handover::Status::Requested);
+        if is_requested || (is_terminating && self.handover.is_none()) {
+            self.handover = Some(Handover::start(self.output_service(), is_requested));
+        }
+    }
+
+    pub fn has_handed_over(&self) -> bool {
+        self.handover.as_ref().is_some_and(Handover::is_finished)
     }
 
     /// Trims the cache, and removes the checkpoint directories that no attempt needs.
@@ -266,6 +295,7 @@ impl Transfers {
         mut outcome: Ending,
         assignment: Option<&Assignment>,
     ) -> Option<Ending> {
+        let output = self.stores_output.then(|| self.output_service());
         let Some((exit, transfer)) =
             self.active.get_mut(&attempt).and_then(|it| Some((it.exit.take()?, it)))
         else {
@@ -276,7 +306,11 @@ impl Transfers {
             outcome.results.is_some() && curves::path(&self.dir.attempt(attempt)).exists();
         let stores_log = (has_curves || !is_short || !tail_suffices(&outcome, assignment))
             && self.budget.admits_last_batch(is_short);
-        if !transfer.has_results && !stores_log {
+        let artifacts = assignment.map(plan::artifacts_of).filter(|it| !it.is_empty());
+        transfer.has_results |= artifacts.is_some();
+        let checks_output = (output.is_some() || outcome.reason != EndReason::Success)
+            && assignment.is_some_and(|it| it.spec.may_have_own_dir());
+        if !transfer.has_results && !stores_log && !checks_output {
             self.active.remove(&attempt);
             self.locate_files(attempt, &mut outcome);
             return Some(outcome);
@@ -285,7 +319,8 @@ impl Transfers {
         if !transfer.has_results {
             let _ = self.captured.0.send(attempt);
         }
-        exit.send((outcome, stores_log)).expect("an upload task runs until its job exits");
+        let is_sent = exit.send(Exited { outcome, stores_log, artifacts, output }).is_ok();
+        assert!(is_sent, "an upload task runs until its job exits");
         None
     }
 
@@ -336,6 +371,7 @@ impl Transfers {
         Client {
             attempt,
             dataset: None,
+            stores_output: false,
             fallback: None,
             connection: self.connection.subscribe(),
             retry_for: watch::Sender::new(retry_for),

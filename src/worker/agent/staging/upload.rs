@@ -14,9 +14,12 @@ use super::{
     capture, checkpoint,
     client::Client,
     log,
+    output::OutputService,
     plan::Plan,
 };
-use crate::data::attempt_dir::{AttemptDir, DataDir, EXPENDABLE, KEEP, create_private};
+use crate::data::attempt_dir::{
+    AttemptDir, DataDir, EXPENDABLE, KEEP, create_private, output_files,
+};
 use crate::system::env::JOB_USER;
 use drigs_client::api::blob::is_incomplete;
 use drigs_client::{
@@ -45,6 +48,17 @@ pub struct Upload {
     pub captured: mpsc::UnboundedSender<AttemptId>,
     /// Set at the start, if the attempt's nodes store their results together.
     pub observer: Option<checkpoint::Observer>,
+}
+
+/// What an [`Upload`] learns when its job has exited.
+pub struct Exited {
+    pub outcome: Ending,
+    /// Whether to upload the rest of the log.
+    pub stores_log: bool,
+    /// The job's artifacts by now, if it has any.
+    pub artifacts: Option<Vec<String>>,
+    /// Set if the output files must be stored too, because the worker is ephemeral.
+    pub output: Option<OutputService>,
 }
 
 /// The attempts whose artifacts wait for room in the store.
@@ -76,11 +90,10 @@ impl RoomWaits {
 impl Upload {
     /// Uploads an attempt's output and checkpoints while the job runs, and does the final uploads after it exits.
     ///
-    /// The caller signals the exit through the channel `exit`, sending the job's outcome and whether to upload the rest of its
-    /// output. Returns the outcome to report, or `None` if the channel is closed without a message.
-    pub async fn run(mut self, exit: oneshot::Receiver<(Ending, bool)>) -> Option<Ending> {
+    /// Returns the outcome to report, or `None` if `exit` is closed without a message.
+    pub async fn run(mut self, exit: oneshot::Receiver<Exited>) -> Option<Ending> {
         let dir = self.data_dir.attempt(self.client.attempt);
-        let (plan, started, prepared) = match self.has_results {
+        let (mut plan, started, prepared) = match self.has_results {
             true => {
                 let dir = dir.clone();
                 let read = move || {
@@ -114,10 +127,19 @@ impl Upload {
                 Box::pin(checkpoints.run()).await;
             }
         };
-        let (mut outcome, stores_log) = tokio::select! {
+        let Exited { mut outcome, stores_log, artifacts, output } = tokio::select! {
             exit = exit => exit.ok()?,
             _ = futures::future::join(log.run(), sync) => return None,
         };
+        if let Some(artifacts) =
+            artifacts.filter(|new| plan.as_ref().is_some_and(|it| it.artifacts != *new))
+        {
+            let dir = dir.clone();
+            plan = spawn_blocking(move || Plan::replace_artifacts(&dir, artifacts).ok())
+                .await
+                .ok()
+                .flatten();
+        }
         let last_batch = async {
             if stores_log {
                 log.finish().await;
@@ -150,6 +172,7 @@ impl Upload {
             notes
         });
         let ((), notes) = futures::future::join(last_batch, results).await;
+        Box::pin(self.finish_output(&dir, output, &mut outcome)).await;
         if has_sync || !notes.is_empty() {
             append_notes(&dir, notes).await;
             if stores_log {
@@ -157,6 +180,30 @@ impl Upload {
             }
         }
         Some(outcome)
+    }
+
+    /// Records whether an attempt that did not succeed has output files, and stores them with `service` if there is one.
+    async fn finish_output(
+        &self,
+        dir: &AttemptDir,
+        service: Option<OutputService>,
+        outcome: &mut Ending,
+    ) {
+        if outcome.reason != EndReason::Success {
+            let dir = dir.clone();
+            outcome.has_output =
+                spawn_blocking(move || output_files::has_any(&dir)).await.unwrap_or(false);
+        }
+        let Some(service) = service else { return };
+        match service.store(self.client.attempt).await {
+            Ok(()) => {}
+            // An older cluster cannot store them.
+            Err(blob::Error::Store(error))
+                if error.kind == drigs_client::api::ErrorKind::Invalid => {}
+            Err(error) => outcome.append_message(&format!(
+                "the output files are only on an ephemeral worker, which cannot store them: {error}"
+            )),
+        }
     }
 
     /// Announces that other jobs can no longer affect the results, if that can be arranged. Returns whether it did. A pending

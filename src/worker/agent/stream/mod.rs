@@ -18,7 +18,7 @@ use tracing::debug;
 use uuid::Uuid;
 
 use self::target::Target;
-use super::connection::identity::Identity;
+use super::{connection::identity::Identity, staging::OutputService};
 use crate::data::attempt_dir::DataDir;
 use drigs_client::api::{ApiError, ErrorKind};
 use drigs_client::rpc::{
@@ -35,6 +35,7 @@ pub struct Listener {
 
 struct Server {
     dir: DataDir,
+    output: OutputService,
     dialer: Dialer,
     worker: Uuid,
     max_streams: usize,
@@ -57,12 +58,18 @@ const DENIED_BACKOFF: Duration = Duration::from_secs(10);
 impl Listener {
     /// Starts the listener. It connects to the controllers once the worker has joined a cluster, or at once if it joined before a
     /// restart.
-    pub fn start(dir: DataDir, dialer: Dialer, identity: &Identity) -> Listener {
+    pub fn start(
+        dir: DataDir,
+        output: OutputService,
+        dialer: Dialer,
+        identity: &Identity,
+    ) -> Listener {
         let open_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let max_streams = MAX_STREAMS.min(open_files / FILES_PER_STREAM) as usize;
         let stop = CancellationToken::new();
         let server = Arc::new(Server {
             dir,
+            output,
             dialer: dialer.clone(),
             worker: identity.uuid,
             max_streams,
@@ -149,7 +156,7 @@ impl Server {
             }
         };
         match (worker::answer(&self.dialer, &address, id, target.as_ref().err()).await, target) {
-            (Ok(stream), Ok(target)) => match target.serve(stream.share()).await {
+            (Ok(stream), Ok(target)) => match target.serve(stream.share(), &self.output).await {
                 Ok(()) => stream.finish(),
                 Err(error) => stream.abort(error),
             },

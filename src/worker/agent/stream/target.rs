@@ -5,20 +5,23 @@ use std::time::Duration;
 use tokio::{net::TcpStream, sync::Semaphore, time::timeout};
 
 use super::exec;
-use crate::agent::staging::files_stream::Location;
+use crate::agent::staging::{OutputService, files_stream::Location};
 use crate::data::attempt_dir::{AttemptDir, DataDir};
 use crate::shim::port;
 use drigs_client::api::{
     ApiError, ErrorKind,
+    output_files::WorkerRequest,
     stream::{Duplex, StreamRequest, StreamTarget, api_error},
 };
 use drigs_client::rpc::stream::ForwardedSocket;
+use drigs_core::model::AttemptId;
 
 /// What a client's stream connects to in an attempt: a TCP port, a new process or files.
 pub enum Target {
     Port(ForwardedSocket),
     Exec(AttemptDir),
     Files(Location, String),
+    Output(AttemptId, Location, WorkerRequest),
 }
 
 /// Limits the threads that connect to ports, so that a burst of connections leaves threads for starting and stopping jobs.
@@ -49,11 +52,14 @@ impl Target {
     }
 
     /// Relays data between the client's `stream` and this target until the stream ends.
-    pub async fn serve(self, stream: Duplex) -> Result<(), ApiError> {
+    pub async fn serve(self, stream: Duplex, output: &OutputService) -> Result<(), ApiError> {
         match self {
             Target::Port(socket) => socket.splice(&stream).await,
             Target::Exec(dir) => Box::pin(exec::serve(dir, stream)).await,
             Target::Files(location, path) => Box::pin(location.serve(path, stream)).await,
+            Target::Output(attempt, location, request) => {
+                Box::pin(output.clone().serve(attempt, location, request, stream)).await
+            }
         }
     }
 
@@ -65,6 +71,9 @@ impl Target {
         let (id, node) = (request.attempt, request.node);
         if let (StreamTarget::Files(path), Some(_)) = (&request.target, owner) {
             return Ok(Target::Files(Location::find(data_dir, (id, node), owner)?, path.clone()));
+        }
+        if let StreamTarget::Output(request) = request.target {
+            return Ok(Target::Output(id, Location::find(data_dir, (id, node), owner)?, request));
         }
         let ended = || ApiError::new(ErrorKind::Conflict, format!("attempt {id} has ended"));
         let unreadable = |error| {
@@ -85,6 +94,7 @@ impl Target {
             StreamTarget::Files(path) => {
                 Ok(Target::Files(Location::find(data_dir, (id, node), None)?, path))
             }
+            StreamTarget::Output(_) => unreachable!("handled above"),
             StreamTarget::Port(port) => {
                 let socket =
                     port::connect(&dir.prepared().map_err(unreadable)?.launch, shim, port)?;

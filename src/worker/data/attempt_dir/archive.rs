@@ -129,6 +129,13 @@ impl Archive {
         self.index().entries.get(&attempt.to_string()).map(|it| it.size).unwrap_or_default()
     }
 
+    /// Returns the [age](Archived::age) of an attempt's directory when the ages last grew.
+    pub fn age_of(&self, attempt: AttemptId) -> Duration {
+        let mut index = self.index();
+        let ages = index.ages.get_or_insert_with(|| self.read_ages());
+        ages.get(&attempt.to_string()).map(|it| it.1).unwrap_or_default()
+    }
+
     /// Returns the size of each account's directories.
     pub fn sizes(&self) -> BTreeMap<u32, Amount> {
         self.index().by_uid.clone()

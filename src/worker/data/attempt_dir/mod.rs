@@ -50,6 +50,7 @@
 mod archive;
 mod data_dir;
 mod files;
+pub(crate) mod given;
 mod layout;
 pub(crate) mod orphans;
 pub(crate) mod output_files;

@@ -1,32 +1,26 @@
-//! Tells an attempt's *output files* from those that it was given. Everything here blocks.
-//!
-//! An output file is a regular file in the attempt's [own directories](AttemptDir::own_dirs), unless it came with the job's upload or
-//! inputs and has not been written, replaced or moved since. In doubt, such as without the record of the given files, a file is output.
+//! Finds an attempt's *output files*: those in its [own directories](AttemptDir::own_dirs) that are not [given](super::given).
+//! Everything here blocks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ffi::CStr,
-    fs,
-    io::{self, Write as _},
-    os::fd::BorrowedFd,
-    path::Path,
+    path::PathBuf,
     time::{Duration, SystemTime},
 };
 
-use rustix::fs::{AtFlags, FileType, Stat, fstat, unlinkat};
+use rustix::fs::{AtFlags, unlinkat};
 
-use super::{AttemptDir, files::FILES};
-use crate::system::files::create_private;
+use super::{
+    AttemptDir,
+    given::{Found, GivenFiles, Source, walk},
+};
 use crate::system::space::Amount;
-use crate::system::tree::{self, Next};
-use drigs_core::model::{BlobHash, Collect as _};
+use crate::system::tree::Next;
+use drigs_client::blob::{Entry, Kind, output::Attributes};
 
 /// Name of an empty file that marks an attempt whose output files need not be kept.
 pub const EXPENDABLE: &str = "expendable";
 /// Name of an empty file that marks an attempt whose results could not be uploaded. It overrides [`EXPENDABLE`].
 pub const KEEP: &str = "keep";
-/// Name of the file with the [identity](Found::identity) of each given file.
-const GIVEN: &str = "given-files";
 
 /// An output file. Several hard links to one inode count as one file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,171 +34,160 @@ pub struct OutputFile {
     pub is_declared: bool,
 }
 
-/// The record of an attempt's given files.
+/// What an attempt has written in its working directory.
 #[derive(Debug, Default)]
-pub struct GivenFiles(BTreeSet<u64>);
-
-/// A regular file during a walk.
-struct Found<'a> {
-    parent: BorrowedFd<'a>,
-    name: &'a CStr,
-    stat: &'a Stat,
-    changed_at: Duration,
-    /// A hash that changes with the file's path, inode, size and times.
-    identity: u64,
-    is_declared: bool,
+pub struct Changes {
+    /// Sorted by path.
+    pub entries: Vec<(Entry, Attributes)>,
+    /// Whether all directories could be read, and no path is too long.
+    pub is_complete: bool,
 }
 
-/// Records all files in the working directory of `dir` as given. Returns the Unix time of the last change to one. Until the clock
-/// of the file system is past that time, a write could go unnoticed.
-pub fn record_given(dir: &Path) -> io::Result<Duration> {
-    let (mut record, mut newest) = (Vec::new(), Duration::ZERO);
-    walk(&dir.join(FILES), &BTreeSet::new(), &mut |file| {
-        record.extend(file.identity.to_le_bytes());
-        newest = newest.max(file.changed_at);
-    });
-    if !record.is_empty() {
-        create_private(&dir.join(GIVEN))?.write_all(&record)?;
-    }
-    Ok(newest)
+/// Whether the worker may delete the attempt's output files at any time.
+pub fn is_expendable(dir: &AttemptDir) -> bool {
+    let has = |marker| dir.path().join(marker).exists();
+    has(EXPENDABLE) && !has(KEEP)
+}
+
+/// Whether the attempt has output files to keep. It stops at the first.
+pub fn has_any(dir: &AttemptDir) -> bool {
+    let mut has_output = false;
+    let is_complete = is_expendable(dir)
+        || classify(dir, &GivenFiles::read(dir), &BTreeSet::new(), &mut |_, is_output| {
+            has_output |= is_output;
+            if has_output { Next::Stop } else { Next::Enter }
+        });
+    has_output || !is_complete
 }
 
 /// Returns the size of the unchanged given files, if the attempt has output files to keep.
 pub fn unchanged_size(dir: &AttemptDir) -> Option<Amount> {
-    let has = |marker| dir.path().join(marker).exists();
-    if dir.own_dirs().next().is_none() || (has(EXPENDABLE) && !has(KEEP)) {
+    if dir.own_dirs().next().is_none() || is_expendable(dir) {
         return None;
     }
     let (mut unchanged, mut has_output) = (Amount::default(), false);
-    let is_complete = classify(dir, &BTreeSet::new(), &mut |file, is_output| match is_output {
-        true => has_output = true,
-        false => unchanged += file.size(),
-    });
+    let is_complete =
+        classify(dir, &GivenFiles::read(dir), &BTreeSet::new(), &mut |file, is_output| {
+            match is_output {
+                true => has_output = true,
+                false => unchanged += size(file),
+            }
+            Next::Enter
+        });
     (has_output || !is_complete).then_some(unchanged)
 }
 
 /// Lists the output files. `declared` has the inodes of the files and directories that the job names.
 pub fn list(dir: &AttemptDir, declared: &BTreeSet<u64>) -> Vec<OutputFile> {
     let mut files = BTreeMap::<u64, OutputFile>::new();
-    classify(dir, declared, &mut |file, is_output| {
+    classify(dir, &GivenFiles::read(dir), declared, &mut |file, is_output| {
         if is_output {
             let inode = file.stat.st_ino;
-            let is_declared =
-                file.is_declared || files.get(&inode).is_some_and(|it| it.is_declared);
-            let (name, size) = (file.name.to_string_lossy().into_owned(), file.size());
-            let changed_at = file.changed_at;
+            let is_declared = file.is_marked || files.get(&inode).is_some_and(|it| it.is_declared);
+            let (name, size) = (file.name.to_string_lossy().into_owned(), size(file));
+            let changed_at = file.changed_at();
             files.insert(inode, OutputFile { inode, name, size, changed_at, is_declared });
         }
+        Next::Enter
     });
     files.into_values().collect()
 }
 
+/// Lists the files, directories and links of the working directory that are not `given`, except those that DRIGS has put there.
+pub fn changes(dir: &AttemptDir, given: &GivenFiles) -> Changes {
+    let (mut found, mut has_paths) = (BTreeMap::<PathBuf, _>::new(), true);
+    let is_read = walk(&dir.files(), &BTreeSet::new(), &mut |it| {
+        let Some(path) = it.path.filter(|_| !it.name.to_bytes().starts_with(b".drigs-")) else {
+            has_paths &= it.path.is_some();
+            return Next::Skip;
+        };
+        let (source, mode) = (given.source(it), it.stat.st_mode & 0o777);
+        if source != Source::Given {
+            let kind = match it.kind {
+                kind if kind.is_dir() => Kind::Directory,
+                kind if kind.is_symlink() => Kind::Symlink { target: it.link_target() },
+                _ => Kind::File {
+                    size: it.stat.st_size.unsigned_abs(),
+                    executable: mode & 0o100 != 0,
+                },
+            };
+            let attributes = Attributes(
+                SystemTime::UNIX_EPOCH + it.modified_at(),
+                mode,
+                source == Source::Restored,
+            );
+            found.insert(path.to_owned(), (kind, attributes));
+        }
+        Next::Enter
+    });
+    let entries =
+        found.into_iter().map(|(path, (kind, attributes))| (Entry { path, kind }, attributes));
+    Changes { entries: entries.collect(), is_complete: is_read && has_paths }
+}
+
 /// Deletes the output files with these `inodes`. Skips those that cannot be deleted.
 pub fn delete(dir: &AttemptDir, inodes: &BTreeSet<u64>) {
-    classify(dir, &BTreeSet::new(), &mut |file, is_output| {
-        if is_output && inodes.contains(&file.stat.st_ino) {
-            file.delete();
-        }
+    delete_where(dir, &GivenFiles::read(dir), &|file, is_output| {
+        is_output && inodes.contains(&file.stat.st_ino)
     });
 }
 
-/// Deletes the unchanged given files. Skips those that cannot be deleted.
+/// Deletes the unchanged given files. Skips those that cannot be deleted, and all if that cannot be recorded.
 pub fn delete_unchanged(dir: &AttemptDir) {
-    classify(dir, &BTreeSet::new(), &mut |file, is_output| {
-        if !is_output {
-            file.delete();
+    let mut given = GivenFiles::read(dir);
+    if given.begin_stripping(dir).is_ok() {
+        delete_where(dir, &given, &|_, is_output| !is_output);
+    }
+}
+
+fn delete_where(
+    dir: &AttemptDir,
+    given: &GivenFiles,
+    is_chosen: &dyn Fn(&Found<'_>, bool) -> bool,
+) {
+    classify(dir, given, &BTreeSet::new(), &mut |file, is_output| {
+        if is_chosen(file, is_output) {
+            // What remains is measured again, and goes with the attempt's directory.
+            let _ = unlinkat(file.parent, file.name, AtFlags::empty());
         }
+        Next::Enter
     });
 }
 
-impl GivenFiles {
-    pub fn read(dir: &AttemptDir) -> GivenFiles {
-        let record = fs::read(dir.path().join(GIVEN)).unwrap_or_default();
-        GivenFiles(record.as_chunks().0.iter().map(|it| u64::from_le_bytes(*it)).into_set())
-    }
-
-    /// Whether the file at `path` in the working directory is an unchanged given one. `times` are those of its last modification
-    /// and its last change.
-    pub fn has(&self, path: &Path, inode: u64, size: u64, times: [SystemTime; 2]) -> bool {
-        let path = path.iter().fold(0, |parent, name| hash(parent, name.as_encoded_bytes()));
-        let times = times.map(|it| it.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
-        self.0.contains(&identity(path, inode, size, times))
-    }
-}
-
-/// Calls `visit` with each file, and whether it is output. Returns whether all directories could be read.
+/// Calls `visit` with each regular file, and whether it is output. Returns whether all directories could be read.
 fn classify(
     dir: &AttemptDir,
+    given: &GivenFiles,
     declared: &BTreeSet<u64>,
-    visit: &mut dyn FnMut(&Found<'_>, bool),
+    visit: &mut dyn FnMut(&Found<'_>, bool) -> Next,
 ) -> bool {
-    let GivenFiles(given) = GivenFiles::read(dir);
     let mut is_complete = true;
     for root in dir.own_dirs() {
-        is_complete &= walk(&root, declared, &mut |it| visit(it, !given.contains(&it.identity)));
+        let is_all_output = root != dir.files();
+        is_complete &= walk(&root, declared, &mut |it| match it.kind.is_file() {
+            true => visit(it, is_all_output || given.source(it) != Source::Given),
+            false => Next::Enter,
+        });
     }
     is_complete
 }
 
-/// Returns whether all directories could be read.
-fn walk(root: &Path, declared: &BTreeSet<u64>, visit: &mut dyn FnMut(&Found<'_>)) -> bool {
-    // For each directory's inode: the hash of its path, and whether it is declared.
-    let (mut dirs, mut is_complete) = (BTreeMap::<u64, (u64, bool)>::new(), true);
-    let walked = tree::walk(root, &mut |parent, name, stat| {
-        let above = fstat(parent).map_or(0, |it| it.st_ino);
-        let (path, is_declared) =
-            dirs.get(&above).copied().unwrap_or((0, declared.contains(&above)));
-        let path = hash(path, name.to_bytes());
-        let is_declared = is_declared || declared.contains(&stat.st_ino);
-        let kind = FileType::from_raw_mode(stat.st_mode);
-        if kind.is_dir() {
-            dirs.insert(stat.st_ino, (path, is_declared));
-            is_complete &= stat.st_mode & 0o500 == 0o500;
-        } else if kind.is_file() {
-            let modified = unix_time(stat.st_mtime, stat.st_mtime_nsec);
-            let changed_at = unix_time(stat.st_ctime, stat.st_ctime_nsec);
-            let size = stat.st_size.unsigned_abs();
-            let identity = identity(path, stat.st_ino, size, [modified, changed_at]);
-            visit(&Found { parent, name, stat, changed_at, identity, is_declared });
-        }
-        Next::Enter
-    });
-    walked.is_ok() && is_complete
-}
-
-fn identity(path: u64, inode: u64, size: u64, times: [Duration; 2]) -> u64 {
-    let [modified, changed] = times.map(|it| it.as_nanos());
-    hash(path, [inode.into(), size.into(), modified, changed].map(u128::to_le_bytes).as_flattened())
-}
-
-fn hash(parent: u64, rest: &[u8]) -> u64 {
-    let hash = BlobHash::of(&[&parent.to_le_bytes(), rest].concat());
-    u64::from_le_bytes(hash.0.as_chunks().0[0])
-}
-
-fn unix_time(seconds: i64, nanos: impl TryInto<u32>) -> Duration {
-    Duration::new(seconds.unsigned_abs(), nanos.try_into().unwrap_or(0))
-}
-
-impl Found<'_> {
-    fn size(&self) -> Amount {
-        Amount::of_file(self.stat.st_blocks.unsigned_abs())
-    }
-
-    fn delete(&self) {
-        // What remains is measured again, and goes with the attempt's directory.
-        let _ = unlinkat(self.parent, self.name, AtFlags::empty());
-    }
+fn size(file: &Found<'_>) -> Amount {
+    Amount::of_file(file.stat.st_blocks.unsigned_abs())
 }
 
 #[cfg(test)]
 mod tests {
-    use std::{fs::File, os::unix::fs::symlink};
+    use std::{
+        fs::{self, File},
+        os::unix::fs::symlink,
+    };
 
     use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
-    use super::*;
+    use super::{super::given, *};
     use crate::system::clock::time_until_past;
+    use drigs_core::model::Collect as _;
 
     /// The promise: a file is deleted as unchanged only if it has the path and contents that it was given, and no other is listed as
     /// output. A write in the tick of the record went unnoticed in borgbackup/borg#3536, and so did a new time in moby/moby#2330.
@@ -218,7 +201,7 @@ mod tests {
                 fs::create_dir_all(path(group, "")).unwrap();
                 fs::write(path(group, &format!("f{group}")), "given").unwrap();
             }
-            let newest = record_given(dir.path()).unwrap();
+            let newest = given::record(dir.path()).unwrap();
             while let Some(left) = time_until_past(newest) {
                 std::thread::sleep(left);
             }
@@ -256,7 +239,11 @@ mod tests {
             let names = || list(&dir, &BTreeSet::new()).into_iter().map(|it| it.name).into_set();
             let expected = (!output.is_empty()).then_some(untouched.len() as u64);
             assert_eq!(unchanged_size(&dir).map(|it| it.inodes), expected, "seed {seed}");
+            let top = drigs_client::blob::open_dir(&dir.files()).unwrap();
+            let deleted = GivenFiles::read(&dir).deleted(&top);
+            assert!(deleted.iter().all(|it| !dir.files().join(it).exists()), "seed {seed}");
             delete_unchanged(&dir);
+            assert_eq!(GivenFiles::read(&dir).deleted(&top), deleted, "seed {seed}");
             assert_eq!(names(), output, "seed {seed}");
             assert!(untouched.iter().all(|it| !it.exists()), "seed {seed}");
         }
@@ -268,10 +255,10 @@ mod tests {
         let dir = AttemptDir::at(root.path().to_owned());
         fs::create_dir(dir.files()).unwrap();
         fs::write(dir.files().join("code"), "x").unwrap();
-        record_given(dir.path()).unwrap();
+        given::record(dir.path()).unwrap();
         assert_eq!(unchanged_size(&dir), None);
-        for damaged in [&b""[..], b"short", &[0; 8]] {
-            fs::write(dir.path().join(GIVEN), damaged).unwrap();
+        for damaged in [&b""[..], b"short", &[0; 64]] {
+            fs::write(dir.path().join("given-files"), damaged).unwrap();
             assert_eq!(unchanged_size(&dir), Some(Amount::default()));
         }
     }

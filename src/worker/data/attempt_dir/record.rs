@@ -114,6 +114,9 @@ pub struct Scratch {
     /// The path for `TMPDIR`. If it exists, the shim adds a suffix.
     pub tmp: Option<PathBuf>,
     pub shared_memory: bool,
+    /// The directory to mount at the working directory's path, if that is the path of an earlier attempt.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub working_dir: Option<String>,
 }
 
 /// The files on the worker for a job's standard streams.
@@ -365,7 +368,12 @@ impl Launch {
 
     /// Whether the job's working directory is the one that holds its unpacked `--files`.
     pub fn runs_in_its_files(&self) -> bool {
-        Path::new(&self.working_dir).ends_with(format!("{}/{FILES}", self.attempt))
+        Path::new(self.host_working_dir()).ends_with(format!("{}/{FILES}", self.attempt))
+    }
+
+    /// Returns the path that the working directory has outside the job.
+    pub(crate) fn host_working_dir(&self) -> &String {
+        self.scratch.working_dir.as_ref().unwrap_or(&self.working_dir)
     }
 }
 

@@ -9,9 +9,7 @@ use std::{
 use tempfile::TempDir;
 
 use super::*;
-use crate::data::attempt_dir::{
-    EXPENDABLE, KEEP, Loss, Retention, age_and_prune, output_files::record_given, prune,
-};
+use crate::data::attempt_dir::{EXPENDABLE, KEEP, Loss, Retention, age_and_prune, given, prune};
 use crate::data::settings::setup::Entry;
 use drigs_core::model::Bytes;
 
@@ -53,7 +51,7 @@ fn finished(dir: &DataDir, job: u64, markers: &[&str]) -> [PathBuf; 2] {
     let id = format!("{job}.0.1").parse().unwrap();
     let attempt = dir.attempt(id);
     write(attempt.files().join("train.py"));
-    record_given(attempt.path()).unwrap();
+    given::record(attempt.path()).unwrap();
     write(attempt.files().join("model.pt"));
     fs::write(attempt.output(), "saved").unwrap();
     markers.iter().for_each(|it| fs::write(attempt.path().join(it), "").unwrap());
@@ -106,7 +104,7 @@ fn all_stores_give_way_in_one_order() {
 /// hashicorp/nomad#3421: the limit on the number of finished allocations removed those that someone had to examine. In
 /// google/turbinia#915, output that was already uploaded filled the workers.
 #[test]
-fn output_files_are_exempt_from_the_limits_unless_they_are_expendable() {
+fn given_are_exempt_from_the_limits_unless_they_are_expendable() {
     let (_root, dir) = data_dir();
     let markers: [&[&str]; 4] = [&[], &[EXPENDABLE, KEEP], &[EXPENDABLE], &[]];
     let files = Vec::from_iter((1..).zip(markers).map(|(job, it)| finished(&dir, job, it)));

@@ -14,7 +14,7 @@ pub mod volumes;
 
 use std::{
     fs::{self, File},
-    io,
+    io::{self, Write as _},
     process::{Command, Stdio},
 };
 
@@ -24,14 +24,12 @@ use self::{
     overlay::Mounter,
 };
 use crate::data::attempt_dir::{AttemptDir, Launch, allow_traversal, create_owned_dir};
-use crate::data::settings::setup::{JobDirs, SETUP_DONE, Setup};
+use crate::data::settings::setup::{JobDirs, SETUP_DONE, SETUP_LOCK, Setup};
 use crate::data::{cache, results, spare_venvs};
 use drigs_core::model::{Pull, submit_context::Variables};
 
 /// The file in [`Setup::dir`] with the outcome of the build, for the attempt's other processes.
 const OUTCOME: &str = "outcome.json";
-/// The file beside [`Setup::dir`] that the building process locks. A lock inside would not hold across the [`overlay`].
-const LOCK: &str = "setup.lock";
 
 /// Creates the directories of a starting attempt. Returns the locks that keep its caches from being evicted.
 pub fn open(dir: &AttemptDir, launch: &Launch) -> io::Result<Vec<File>> {
@@ -52,7 +50,7 @@ pub fn open(dir: &AttemptDir, launch: &Launch) -> io::Result<Vec<File>> {
     if let Some(setup) = &launch.setup {
         create_owned_dir(&setup.dir, account)?;
         std::os::unix::fs::fchown(
-            cache::open(&setup.dir.with_file_name(LOCK))?,
+            cache::open(&setup.dir.with_file_name(SETUP_LOCK))?,
             account.map(|it| it.uid),
             None,
         )?;
@@ -106,7 +104,7 @@ pub fn close(launch: &Launch) {
     if let Some(git) = launch.setup.as_ref().and_then(|it| it.git.as_ref())
         && launch.runs_in_its_files()
     {
-        environment::repository::remove(launch.working_dir.as_ref(), git);
+        environment::repository::remove(launch.host_working_dir().as_ref(), git);
     }
 }
 
@@ -123,7 +121,8 @@ impl Setup {
             return Ok(());
         }
         let unwritable = |error| cannot("write to", &self.dir, &error);
-        let _lock = cache::lock(&self.dir.with_file_name(LOCK), || ()).map_err(unwritable)?;
+        let mut lock =
+            cache::lock(&self.dir.with_file_name(SETUP_LOCK), || ()).map_err(unwritable)?;
         let path = self.dir.join(OUTCOME);
         let earlier = fs::read(&path).ok().and_then(|it| serde_json::from_slice(&it).ok());
         let outcome: Result<Variables, SetupError> = match earlier {
@@ -132,6 +131,8 @@ impl Setup {
                 let outcome = self.run(launch, mounter);
                 let json = serde_json::to_vec(&outcome).expect("the keys are strings");
                 let saved = fs::write(&path, json).map_err(unwritable);
+                // Without this record, what the setup has written counts as output files.
+                let _ = outcome.is_ok().then(|| lock.write_all(b"\n"));
                 outcome.and_then(|variables| Ok(saved.map(|()| variables)?))
             }
         };

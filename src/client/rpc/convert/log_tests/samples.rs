@@ -222,6 +222,34 @@ fn remote_samples(
             let commit = GangCommit { attempt, worker, epoch, kind, trees, sequence, gc_epoch };
             Command::ChangeBlobs(BlobChange::CommitGang(commit))
         }),
+        ("change_blobs_attach", {
+            let BlobCommit { attempt, tree, complete, gc_epoch, .. } = commit;
+            let (key, owner) =
+                (drigs_core::model::BlobKey::new(BlobKind::Output, attempt, 1), "ann".into());
+            let upload =
+                drigs_core::model::LateUpload { key, owner, tree, complete, array: true, gc_epoch };
+            Command::ChangeBlobs(BlobChange::Attach(upload))
+        }),
+        (
+            "change_blobs_await",
+            Command::ChangeBlobs(BlobChange::Await { job, reason: "away".into() }),
+        ),
+        ("change_blobs_provide", {
+            let copy = drigs_core::model::BlobCopy {
+                from: drigs_core::model::BlobKey::files(job),
+                task: 2,
+                node: 3,
+            };
+            Command::ChangeBlobs(BlobChange::Provide {
+                job,
+                copies: vec![copy],
+                warning: Some("w".into()),
+            })
+        }),
+        (
+            "change_blobs_refuse",
+            Command::ChangeBlobs(BlobChange::Refuse { job, reason: "gone".into() }),
+        ),
         ("change_blobs_commit", Command::ChangeBlobs(BlobChange::Commit(commit))),
         ("change_blobs_delete", Command::ChangeBlobs(BlobChange::Delete { job, kind: Some(kind) })),
         ("change_blobs_expire", Command::ChangeBlobs(BlobChange::Expire { job })),
@@ -684,6 +712,7 @@ fn outcome() -> Ending {
         is_final: false,
         lacks_room: false,
         needed_room: None,
+        has_output: false,
         blames_peer: false,
         failed_before_stop: false,
         cuda_code: None,

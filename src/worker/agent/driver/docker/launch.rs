@@ -161,7 +161,7 @@ impl Docker {
         if let Some(dir) = &work.working_dir {
             flag("workdir", dir.clone());
             if work.files.is_some() {
-                flag("volume", format!("{dir}:{dir}"));
+                flag("volume", format!("{}:{dir}", work.host_dir.as_ref().unwrap_or(dir)));
             }
         }
         // Ranks and steps reach each other at the host's address.

@@ -1,6 +1,7 @@
 //! Gives the checkpoint directory of a task the same absolute path in every attempt, on every worker.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File, Permissions},
     io::{self, ErrorKind, Write as _},
     os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, chown, symlink},
@@ -67,6 +68,12 @@ pub struct Setup {
     /// Whether the attempt's nodes are coordinated. Only the restore needs it.
     #[serde(skip)]
     pub is_gang: bool,
+    /// The paths that the restore leaves alone, because a newer upload has changed them.
+    #[serde(skip)]
+    pub kept: BTreeSet<PathBuf>,
+    /// Whether restored files need not look newer than the uploaded ones.
+    #[serde(skip)]
+    pub keeps_times: bool,
 }
 
 impl Setup {

@@ -10,7 +10,7 @@ use super::{
     verdict::{History, Status},
 };
 use crate::data::checkpoint_dir::names::step;
-use drigs_client::blob::{self, Entry, Kind, Sink, Tree};
+use drigs_client::blob::{self, Entry, Kind, Sink, Tree, output::Origin};
 use drigs_core::model::is_default;
 
 pub const FILE: &str = blob::SNAPSHOT_MANIFEST;
@@ -45,6 +45,9 @@ pub struct Manifest {
     pub node: u32,
     #[serde(default, skip_serializing_if = "is_default")]
     pub gang: Option<Box<Gang>>,
+    /// Set in the snapshots of a [resumable](crate::agent::staging::Plan::is_resumable) job.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub origin: Option<Origin>,
 }
 
 /// What the nodes of a coordinated attempt add to a tree of their snapshot, or to a [part](drigs_core::model::BlobKey::part).
@@ -71,6 +74,11 @@ pub struct Location {
     pub path: String,
     /// `path` without the symbolic links that the worker created.
     pub resolved: String,
+}
+
+/// Returns [`Manifest::origin`].
+pub async fn origin_of(snapshot: &Tree) -> blob::Result<Option<Origin>> {
+    Ok(Manifest::read(snapshot).await?.origin)
 }
 
 impl Manifest {

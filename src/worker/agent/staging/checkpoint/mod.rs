@@ -20,6 +20,7 @@ mod verdict;
 pub use self::{
     gang::{LiveCopy, Observer, Ownership, store_artifacts as store_gang_artifacts},
     location::{Setup, TaskDir, sweep},
+    manifest::origin_of,
     outputs::{Output, restore as restore_outputs},
     restore::{Enter, restore},
     upload::Uploader,

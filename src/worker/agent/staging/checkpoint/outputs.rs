@@ -1,6 +1,7 @@
 //! A job's *outputs* are its artifact paths and its results file. They are part of each snapshot, so that they continue across attempts.
 
 use std::{
+    collections::BTreeSet,
     fs::Permissions,
     io::{self, Read},
     os::unix::fs::PermissionsExt as _,
@@ -32,6 +33,7 @@ struct Restorer<'a> {
     prefix: &'a Path,
     /// A directory that outlasts attempts. Its newer files stay.
     lasting: Option<&'a Dir>,
+    kept: BTreeSet<PathBuf>,
     attributes: std::vec::IntoIter<(SystemTime, u32)>,
     extractor: Extractor,
     written: Vec<(PathBuf, (SystemTime, u32))>,
@@ -119,7 +121,7 @@ pub fn list_named(plan: &Plan, top: &WorkingDir) -> blob::Result<Listing> {
 }
 
 /// Writes an output from one tree of a snapshot into the directory that `enter` opens. `is_new` says that the attempt has created it.
-/// Only the results of the same `node` are written.
+/// Only the results of the same `node` are written, and nothing at the paths that are `kept`.
 pub async fn restore(
     store: &Arc<dyn ChunkStore>,
     stored: TreeRef,
@@ -127,6 +129,7 @@ pub async fn restore(
     output: Output,
     enter: Enter,
     is_new: bool,
+    kept: BTreeSet<PathBuf>,
 ) -> blob::Result<()> {
     let (tree, prefix) = (Tree::open(store, stored.root).await?, output.prefix());
     let manifest = Manifest::read(&tree).await?;
@@ -148,6 +151,7 @@ pub async fn restore(
         let mut restorer = Restorer {
             prefix,
             lasting,
+            kept,
             attributes: attributes.into_iter(),
             extractor,
             written: Vec::new(),
@@ -177,7 +181,9 @@ impl Sink for Restorer<'_> {
             if matches!(entry.kind, Kind::Symlink { .. }) { None } else { self.attributes.next() };
         let local =
             self.lasting.and_then(|it| it.symlink_metadata(path).and_then(|it| it.modified()).ok());
-        if local.is_some_and(|local| own.is_none_or(|(at, _)| local.into_std() >= at)) {
+        if path.ancestors().any(|it| self.kept.contains(it))
+            || local.is_some_and(|local| own.is_none_or(|(at, _)| local.into_std() >= at))
+        {
             return Ok(());
         }
         self.written.extend(own.map(|it| (path.to_owned(), it)));

@@ -48,7 +48,9 @@ pub async fn restore(
         trees.push(tree);
     }
     let is_released = manifests.iter().any(Manifest::is_released);
-    let too_new = if is_released { keep_common_step(&mut manifests) } else { BTreeSet::new() };
+    let mut skipped = if is_released { keep_common_step(&mut manifests) } else { BTreeSet::new() };
+    let (kept, keeps_times) = (setup.kept.clone(), setup.keeps_times);
+    skipped.extend(kept.iter().cloned());
     let saved_at = manifests.iter().flat_map(|it| &it.entries).map(|(_, at)| *at).max();
     let (list, location) = (enter.clone(), setup.location.clone());
     let is_split = manifests.iter().flat_map(|it| &it.gang).any(|it| it.history.is_split)
@@ -60,7 +62,10 @@ pub async fn restore(
             false if is_split && !is_on_network(&dir) => Found::Share,
             false => Found::All,
         };
-        Target::survey(&dir, found, saved_at, too_new, location).map_err(io_error("read", "."))
+        let mut target = Target::survey(&dir, found, saved_at, skipped, location)
+            .map_err(io_error("read", "."))?;
+        target.shift.take_if(|(saved_at, now)| keeps_times && saved_at <= now);
+        Ok(Target { kept, ..target })
     };
     let target = Arc::new(blob::on_thread(survey).await?);
     let mut notices = notices(&manifests, setup);
@@ -198,6 +203,8 @@ struct Target {
     set_aside: Vec<String>,
     /// The entries not to restore.
     skipped: BTreeSet<PathBuf>,
+    /// See [`Setup::kept`].
+    kept: BTreeSet<PathBuf>,
     /// The time of the snapshot, and the time that it gets here. They differ if the snapshot would otherwise look newer than the
     /// job's next checkpoint, or older than the files that were submitted with the job.
     shift: Option<(SystemTime, SystemTime)>,
@@ -299,7 +306,10 @@ impl Target {
     fn write_links(&self, dir: &Dir, manifest: &Manifest) -> blob::Result<()> {
         let replace = |path: &Path, create: &dyn Fn(&str) -> io::Result<()>| {
             let has_parent = dir.is_dir(Path::new(".").join(path.parent().unwrap_or(path)));
-            if !has_parent || (self.has_newer && dir.symlink_metadata(path).is_ok()) {
+            if !has_parent
+                || self.kept.contains(path)
+                || (self.has_newer && dir.symlink_metadata(path).is_ok())
+            {
                 return Ok(());
             }
             let temp = format!(".drigs-{:x}", rand::random::<u64>());

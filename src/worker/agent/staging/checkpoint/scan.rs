@@ -22,10 +22,10 @@ use super::{
 };
 use crate::agent::staging::plan::Plan;
 use crate::agent::staging::user::{self, io_error};
-use crate::data::attempt_dir::output_files::GivenFiles;
+use crate::data::attempt_dir::given::GivenFiles;
 use crate::data::checkpoint_dir::{Entry, Listing, names::step};
 use crate::system::process::{self, Process};
-use drigs_client::blob::{self, Dir, StatCache};
+use drigs_client::blob::{self, Dir, StatCache, output::Origin};
 use drigs_core::model::{Bytes, Collect as _};
 
 #[derive(Clone, Default)]
@@ -45,8 +45,10 @@ pub struct Scanner {
     pub scanned_at: Option<Instant>,
     /// Set if the attempt's nodes are coordinated.
     pub given: Option<Arc<Given>>,
-    /// A snapshot leaves these out of the artifacts, so that it never replaces a newer upload of a file that the job has not changed.
+    /// A snapshot leaves these out of the working directory, because the next attempt is given them too.
     pub uploaded: Arc<GivenFiles>,
+    /// Set if the job is [resumable](Plan::is_resumable).
+    pub origin: Option<Origin>,
     /// See [`Gang::obsolete`](super::manifest::Gang::obsolete).
     pub obsolete: Arc<BTreeSet<(PathId, Micros)>>,
 }
@@ -95,7 +97,7 @@ impl Scanner {
         self.watch
             .started
             .take_if(|at| at.elapsed().is_err_and(|it| it.duration() > MAX_CLOCK_SKEW));
-        let shim = self.shim;
+        let (shim, is_resumable) = (self.shim, self.plan.is_resumable);
         // Call it after the listing, so that no writer has begun since.
         let prepare = |activity: &mut Activity, listing: &Listing, writer: Writer| {
             let below = |it: Process| {
@@ -106,10 +108,11 @@ impl Scanner {
             let has_saved = |at| {
                 listing.checkpoints().flat_map(|it| it.files.values()).any(|it| it.changed > at)
             };
-            if matches!(writer, Writer::Killed(_)) && signalled.is_some_and(has_saved) {
-                Writer::Stopped
-            } else {
-                writer
+            match writer {
+                Writer::Killed(_) if signalled.is_some_and(has_saved) => Writer::Stopped,
+                // A working directory has small files that change all the time. Like a run by hand, the next attempt gets them as they are.
+                Writer::Killed(at) if is_resumable => Writer::Failed(at),
+                _ => writer,
             }
         };
         let writer = prepare(&mut self.watch.activity, &listing, writer);
@@ -129,10 +132,7 @@ impl Scanner {
             let Ok(Some((dir, mut listing))) = listed else { continue };
             if output == Output::Artifacts {
                 chosen.origins[1] = self.separate(Some(output), &mut listing);
-                let unchanged = listing.files().filter(|(path, it)| {
-                    self.uploaded.has(path, it.inode, it.size, [it.modified, it.changed])
-                });
-                listing.remove_files(&unchanged.map(|it| it.0.clone()).into_set());
+                self.remove_uploaded(&mut listing);
             }
             let (activity, stored) = &mut self.outputs[output as usize];
             let writer = prepare(activity, &listing, writer);
@@ -165,13 +165,38 @@ impl Scanner {
         Ok(Some(chosen))
     }
 
-    /// Takes the files of other nodes out of the listing of the artifacts, or else of the checkpoint directory.
+    /// Takes the files of other nodes out of the listing of the artifacts, or else of the checkpoint directory. If that is the whole
+    /// working directory, also takes out what the attempt was given.
     pub fn separate(&self, output: Option<Output>, listing: &mut Listing) -> Origins {
-        let Some(given) = &self.given else { return Origins::default() };
-        match output {
-            Some(output) => given.working_dir.separate(listing, output.prefix()),
-            None => given.checkpoints.separate(listing, Path::new("")),
+        let origins = match (&self.given, output) {
+            (None, _) => Origins::default(),
+            (Some(given), Some(output)) => given.working_dir.separate(listing, output.prefix()),
+            (Some(given), None) => given.checkpoints.separate(listing, Path::new("")),
+        };
+        if output.is_none() && self.plan.is_resumable {
+            self.remove_uploaded(listing);
+            listing.directories.retain(|it, _| !self.uploaded.has_directory(it));
+            let is_listed = |name: &String| {
+                listing.links.contains_key(Path::new(name))
+                    || listing.entries.iter().any(|it| it.name == *name)
+            };
+            listing.pointers = listing
+                .pointers
+                .clone()
+                .into_iter()
+                .filter(|it| is_listed(&it.0) && is_listed(&it.1))
+                .collect();
         }
+        origins
+    }
+
+    /// Takes what is unchanged of the [`uploaded`](Self::uploaded) files and links out of a listing of the working directory.
+    fn remove_uploaded(&self, listing: &mut Listing) {
+        let unchanged = listing.files().filter(|(path, it)| {
+            self.uploaded.has_file(path, it.inode, it.size, [it.modified, it.changed])
+        });
+        listing.remove_files(&unchanged.map(|it| it.0.clone()).into_set());
+        listing.links.retain(|path, target| !self.uploaded.has_link(path, target));
     }
 
     /// Captures what fits of `chosen`, and adds the rest to its omissions.
@@ -202,6 +227,10 @@ impl Scanner {
         let mut manifest = Manifest {
             location: self.setup.location.clone(),
             node: self.plan.node,
+            origin: self.origin.clone().map(|it| Origin {
+                deleted: self.uploaded.deleted(&dir).into_iter().map(PathBuf::into).collect(),
+                ..it
+            }),
             ..Manifest::default()
         };
         describe(&dir, &choice.listing, &mut manifest);

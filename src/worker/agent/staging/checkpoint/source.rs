@@ -93,6 +93,9 @@ impl Source {
                 scanner.shim =
                     shim.filter(|_| scanner.plan.nodes == 1 && prepared.launch.container.is_none());
             }
+            if let Some(uploaded) = scanner.uploaded.after_setup(&dir) {
+                scanner.uploaded = Arc::new(uploaded);
+            }
             let marker = dir.stop_marker().metadata();
             user::switch_thread(scanner.plan.account.as_ref())?;
             let mut before = scanner.clone();

@@ -18,8 +18,8 @@ use super::{
     send::Sent,
     source::Source,
 };
-use crate::agent::staging::{client::Client, plan::Plan};
-use crate::data::attempt_dir::{DataDir, output_files::GivenFiles};
+use crate::agent::staging::{client::Client, output::origin, plan::Plan};
+use crate::data::attempt_dir::{DataDir, given::GivenFiles};
 use crate::data::symptom::{self, Symptom};
 use drigs_client::api::{ErrorKind, blob::is_incomplete};
 use drigs_client::{blob, spawn_blocking};
@@ -56,13 +56,15 @@ impl Uploader {
         observer: Option<Observer>,
     ) -> Option<Uploader> {
         let plan = plan.filter(|it| it.checkpoint_dir.is_some())?;
-        let dir = data.attempt(client.attempt);
+        let (dir, own) = (data.attempt(client.attempt), plan.clone());
         let read = move || {
             let setup = Setup::read(&dir);
             let task_dir = setup.task_dir.as_ref().and_then(|it| TaskDir::hold(it).ok());
-            (setup, task_dir, Arc::new(GivenFiles::read(&dir)))
+            let uploaded = Arc::new(GivenFiles::read(&dir));
+            let origin = own.is_resumable.then(|| origin::read(&dir, &own, &uploaded));
+            (setup, task_dir, uploaded, origin)
         };
-        let (setup, task_dir, uploaded) = spawn_blocking(read).await.unwrap_or_default();
+        let (setup, task_dir, uploaded, origin) = spawn_blocking(read).await.unwrap_or_default();
         let (node, is_gang, stored) = (plan.node, plan.nodes > 1, setup.restored.clone());
         let watch = Watch {
             started,
@@ -76,7 +78,7 @@ impl Uploader {
         let source = Source::new(
             client,
             data,
-            Scanner { plan, setup, watch, given, uploaded, ..Scanner::default() },
+            Scanner { plan, setup, watch, given, uploaded, origin, ..Scanner::default() },
         );
         let gang = observer.map(|it| Box::new(Node::new(it, &source)));
         Some(Uploader { source, task_dir, upload: None, gang })

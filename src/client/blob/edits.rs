@@ -1,0 +1,189 @@
+//! Compares the upload of a resumed job, and the files that the original has left, with the original's upload. Only contents count.
+//!
+//! An *edit* is a path at which the two uploads differ. The new upload decides there, and the old files everywhere else. An edit is a
+//! *conflict* if the original job has also changed that path, and in another way.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::Read,
+    path::{Path, PathBuf},
+};
+
+use futures::TryStreamExt as _;
+use serde::Deserialize;
+
+use super::entry::{Entry, Kind, Sink, copy_contents};
+use super::error::{Error, Result};
+use super::output::{Manifest, Origin, read_json};
+use super::snapshot::{SNAPSHOT_ARTIFACTS, SNAPSHOT_MANIFEST};
+use super::tree::Tree;
+use drigs_core::model::{Collect as _, JobSpec};
+
+/// Maximum number of conflicts that an error names.
+const MAX_NAMED: usize = 5;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Version {
+    File(blake3::Hash),
+    Link(PathBuf),
+    Directory,
+}
+
+/// The files and links of an upload.
+#[derive(Debug, Default)]
+pub struct Versions(BTreeMap<PathBuf, Version>);
+
+/// The original and the new version of each edit.
+#[derive(Debug, Default)]
+pub struct Edits(BTreeMap<PathBuf, [Option<Version>; 2]>);
+
+/// A tree from which a working directory is restored.
+#[derive(Debug)]
+pub struct Layer {
+    tree: Tree,
+    /// Pairs of a directory of the working directory and its place in the tree.
+    places: Vec<(PathBuf, PathBuf)>,
+    /// What the job has deleted, and the links that the tree lacks.
+    others: BTreeMap<PathBuf, Option<Version>>,
+}
+
+impl Versions {
+    /// Reads the whole tree.
+    ///
+    /// # Errors
+    /// It cannot be read.
+    pub async fn of(tree: &Tree) -> Result<Versions> {
+        let read = |download: super::download::Download| {
+            let mut versions = Versions::default();
+            download.copy_to(&mut versions).map(|()| versions)
+        };
+        tree.download(Path::new(""), read).await
+    }
+}
+
+impl Sink for Versions {
+    fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> Result<()> {
+        let version = match &entry.kind {
+            Kind::Directory => return Ok(()),
+            Kind::Symlink { target } => Version::Link(target.clone()),
+            Kind::File { .. } => {
+                let mut hasher = blake3::Hasher::new();
+                copy_contents(entry, contents, &mut |data| {
+                    hasher.update(data);
+                    Ok(())
+                })?;
+                Version::File(hasher.finalize())
+            }
+        };
+        self.0.insert(entry.path.clone(), version);
+        Ok(())
+    }
+}
+
+impl Edits {
+    pub fn between(Versions(mut original): Versions, Versions(new): Versions) -> Edits {
+        let pair = |(path, version)| {
+            let old = original.remove(&path);
+            (path, [old, Some(version)])
+        };
+        let mut all = new.into_iter().map(pair).filter(|(_, [old, new])| old != new).into_map();
+        all.extend(original.into_iter().map(|(path, old)| (path, [Some(old), None])));
+        Edits(all)
+    }
+
+    pub fn paths(&self) -> BTreeSet<PathBuf> {
+        self.0.keys().cloned().into_set()
+    }
+
+    /// Checks that no edit conflicts with `layers`, which the job `original` has left.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] names the conflicts and the ways out. Otherwise a tree cannot be read.
+    pub async fn check(&self, layers: &[Layer], original: impl std::fmt::Display) -> Result<()> {
+        let mut conflicts = BTreeSet::new();
+        for layer in layers.iter().filter(|_| !self.0.is_empty()) {
+            for (path, left) in layer.versions(&|it| self.0.contains_key(it)).await? {
+                if !self.0[&path].contains(&left) {
+                    conflicts.insert(path);
+                }
+            }
+        }
+        let Some(first) = conflicts.first() else { return Ok(()) };
+        let names = conflicts.iter().take(MAX_NAMED).map(|it| format!("`{}`", it.display()));
+        let more =
+            conflicts.len().checked_sub(MAX_NAMED + 1).map(|it| format!(" and {} more", it + 1));
+        Err(Error::Refused(format!(
+            "both job {original} and your upload have changed {}{}. To keep yours, add --prefer-upload; to keep the job's, undo your change, or fetch its version with `drigs cp {original}:{} DEST`",
+            Vec::from_iter(names).join(", "),
+            more.unwrap_or_default(),
+            first.display()
+        )))
+    }
+}
+
+impl Layer {
+    /// `manifest` is that of the tree.
+    pub fn of_output(tree: Tree, manifest: Option<&Manifest>) -> Layer {
+        let deleted = manifest.iter().flat_map(|it| it.origin.deleted_paths()).map(|it| (it, None));
+        let links = manifest.iter().flat_map(|it| &it.links);
+        let links = links.map(|(path, to)| (path.into(), Some(Version::Link(to.into()))));
+        Layer { tree, places: vec![Default::default()], others: deleted.chain(links).into_map() }
+    }
+
+    /// Reads a tree of the snapshot with which the task `index` of `spec` starts.
+    ///
+    /// # Errors
+    /// The tree cannot be read.
+    pub async fn of_snapshot(tree: Tree, spec: &JobSpec, index: u32) -> Result<Layer> {
+        #[derive(Deserialize)]
+        struct Known {
+            origin: Option<Origin>,
+        }
+        let origin = read_json::<Known>(&tree, SNAPSHOT_MANIFEST).await?.and_then(|it| it.origin);
+        let others = origin.iter().flat_map(Origin::deleted_paths).map(|it| (it, None)).into_map();
+        let mut places = vec![(PathBuf::new(), PathBuf::from(SNAPSHOT_ARTIFACTS))];
+        places.extend(synced_dir(spec, index).map(|it| (it, PathBuf::new())));
+        Ok(Layer { tree, places, others })
+    }
+
+    /// Returns what the layer puts at the `wanted` paths of the working directory. `None` is a deletion.
+    async fn versions(
+        &self,
+        wanted: &(dyn Fn(&Path) -> bool + Sync),
+    ) -> Result<BTreeMap<PathBuf, Option<Version>>> {
+        let others = self.others.iter().filter(|it| wanted(it.0));
+        let mut found = others.map(|(path, it)| (path.clone(), it.clone())).into_map();
+        let mut entries = self.tree.entries();
+        while let Some(listed) = entries.try_next().await? {
+            let Entry { path, kind } = listed.entry;
+            let placed =
+                |(dir, place): &(PathBuf, PathBuf)| Some(dir.join(path.strip_prefix(place).ok()?));
+            let Some(path) = self.places.iter().find_map(placed).filter(|it| wanted(it)) else {
+                continue;
+            };
+            let version = match kind {
+                Kind::Directory => Version::Directory,
+                Kind::Symlink { target } => Version::Link(target),
+                Kind::File { size, .. } => {
+                    let mut hasher = blake3::Hasher::new();
+                    let mut pieces = self.tree.read(listed.offset..listed.offset + size);
+                    while let Some(piece) = pieces.try_next().await? {
+                        hasher.update(&piece);
+                    }
+                    Version::File(hasher.finalize())
+                }
+            };
+            found.insert(path, Some(version));
+        }
+        Ok(found)
+    }
+}
+
+/// Returns the directory that the snapshots of the task `index` mirror, if that is in its working directory.
+pub fn synced_dir(spec: &JobSpec, index: u32) -> Option<PathBuf> {
+    if spec.remote().resumable {
+        return Some(PathBuf::new());
+    }
+    let dir = spec.checkpoint.as_ref()?.dir.as_ref().filter(|_| spec.remote().checkpoint_sync)?;
+    super::entry::relative_path(Path::new(&spec.task_dir(dir, index))).ok()
+}

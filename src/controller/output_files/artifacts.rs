@@ -1,0 +1,134 @@
+//! Adds paths to the artifacts of a task after its attempt has ended.
+
+use std::{collections::BTreeSet, ops::Range, path::Path, sync::Arc};
+
+use futures::TryStreamExt as _;
+
+use super::keeper::{Keeper, Obstacle, last_attempt};
+use crate::history::runs::Run;
+use drigs_client::api::{
+    blob::ChunkStore,
+    output_files::{Uploaded, WorkerRequest},
+};
+use drigs_client::blob::{self, Progress, Sink, Tree, output::Manifest};
+use drigs_core::model::{BlobHash, BlobKey, BlobKind, TaskId, UserName};
+
+/// What the artifacts of a task lack.
+#[derive(Default)]
+pub struct Omissions {
+    pub missing: Vec<String>,
+    pub notes: Vec<String>,
+}
+
+/// A task that runs or waits is left alone, because its job's spec already has the paths.
+pub async fn add(
+    keeper: &Keeper,
+    task: TaskId,
+    owner: &UserName,
+    paths: &[String],
+) -> Result<Omissions, Obstacle> {
+    let is_unfinished = keeper.replica.raft.read(|state| {
+        state.tasks.get(&task).is_some()
+            || state.jobs.get(&task.job).is_some_and(|it| it.queued.contains(task.index))
+    });
+    let runs = keeper.runs(task).await?;
+    let runs = last_attempt(&runs);
+    if let Some(run) = runs.iter().find(|it| it.is_running) {
+        // The worker may have begun its uploads before it learned of the paths.
+        return match keeper.describe(run, 0, "").await?.has_exited {
+            true => Err(Obstacle::Temporary(format!("attempt {} is about to end", run.attempt))),
+            false => Ok(Omissions::default()),
+        };
+    }
+    if is_unfinished || runs.is_empty() {
+        return Ok(Omissions::default());
+    }
+    let mut omissions = Omissions { missing: paths.to_vec(), notes: Vec::new() };
+    for run in runs {
+        let Uploaded { missing, notes, .. } = add_node(keeper, run, owner, paths).await?;
+        omissions.missing.retain(|it| missing.contains(it));
+        omissions.notes.extend(notes);
+    }
+    Ok(omissions)
+}
+
+async fn add_node(
+    keeper: &Keeper,
+    run: &Run,
+    owner: &UserName,
+    paths: &[String],
+) -> Result<Uploaded, Obstacle> {
+    let key = BlobKey::new(BlobKind::Artifacts, run.attempt, run.node);
+    let (_turn, store) = (keeper.turn(key).await, keeper.storage.writer(owner.clone())?);
+    let uploaded = match keeper
+        .upload(run, owner, WorkerRequest::UploadArtifacts { paths: paths.to_vec() })
+        .await
+    {
+        Err(obstacle @ (Obstacle::Gone(_) | Obstacle::Temporary(_))) => {
+            from_store(keeper, &store, run, paths).await?.ok_or(obstacle)?
+        }
+        uploaded => uploaded?,
+    };
+    let mut trees = vec![Tree::open(&store, uploaded.root).await?];
+    if trees[0].summary().entries == 0 {
+        return Ok(uploaded);
+    }
+    if let Some(old) = keeper.stored(key) {
+        trees.push(Tree::open(&store, old.tree.root).await?);
+    }
+    keeper.storage.attach(key, combine(&store, &trees, &|_| true).await?, true).await?;
+    Ok(uploaded)
+}
+
+/// Takes `paths` from the stored output files of `run`, if those have them.
+async fn from_store(
+    keeper: &Keeper,
+    store: &Arc<dyn ChunkStore>,
+    run: &Run,
+    paths: &[String],
+) -> blob::Result<Option<Uploaded>> {
+    let Some(stored) = keeper.stored(BlobKey::new(BlobKind::Output, run.attempt, run.node)) else {
+        return Ok(None);
+    };
+    let tree = Tree::open(store, stored.tree.root).await?;
+    if !Manifest::read(&tree).await?.is_some_and(|it| it.covers(paths)) {
+        return Ok(None);
+    }
+    let (mut named, mut missing) = (Vec::new(), Vec::new());
+    for path in paths {
+        match tree.select(Path::new(path)).await {
+            Err(blob::Error::NotFound(_)) => missing.push(path.clone()),
+            selected => named.extend([selected?.path, blob::relative_path(Path::new(path))?]),
+        }
+    }
+    let is_named = |path: &Path| {
+        path != Path::new(blob::OUTPUT_MANIFEST) && named.iter().any(|it| path.starts_with(it))
+    };
+    let root = combine(store, &[tree], &is_named).await?;
+    Ok(Some(Uploaded { root, missing, notes: Vec::new() }))
+}
+
+/// Stores a tree with the `wanted` entries of `trees`. Of several with the same path, the first wins. Reads almost no contents.
+async fn combine(
+    store: &Arc<dyn ChunkStore>,
+    trees: &[Tree],
+    wanted: &(dyn Fn(&Path) -> bool + Sync),
+) -> blob::Result<BlobHash> {
+    let (mut seen, mut kept, mut chunks) = (BTreeSet::new(), Vec::new(), Vec::new());
+    for tree in trees {
+        let (mut entries, mut ranges) = (tree.entries(), Vec::<Range<u64>>::new());
+        while let Some(listed) = entries.try_next().await? {
+            let (entry, offset) = (listed.entry, listed.offset);
+            if wanted(&entry.path) && seen.insert(entry.path.clone()) {
+                let start = ranges.pop_if(|last| last.end == offset).map_or(offset, |it| it.start);
+                ranges.push(start..offset + entry.size());
+                kept.push(entry);
+            }
+        }
+        for range in ranges {
+            chunks.extend(tree.reuse(range).await?);
+        }
+    }
+    let fill = move |sink: &mut dyn Sink| sink.add_stored(&Vec::from_iter(&kept), &chunks);
+    Ok(blob::upload(store, &Progress::default(), fill).await?.0.root)
+}

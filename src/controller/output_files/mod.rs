@@ -1,0 +1,74 @@
+//! Finds the output files of attempts on their workers, and stores them after the fact. See
+//! `docs/internals/decisions/0078-output-files.md`.
+
+mod artifacts;
+mod keeper;
+mod listing;
+mod requests;
+mod sources;
+mod waiting;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio_util::task::AbortOnDropHandle;
+
+pub use self::sources::check_sources;
+use self::{keeper::Keeper, requests::Requests};
+use crate::{blobs::Storage, calls::replica::Replica, workers::relay::Relay};
+use drigs_client::api::{
+    ApiError,
+    output_files::{OutputFilter, OutputReport, StoreProgress, StoreRequest},
+};
+use drigs_core::level::OUTPUT_FILES_LEVEL;
+
+/// How often the leader looks for jobs that have begun to wait for output files.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(derive_more::Debug)]
+#[debug("OutputFiles")]
+pub struct OutputFiles {
+    keeper: Arc<Keeper>,
+    requests: Requests,
+}
+
+impl OutputFiles {
+    pub fn new(replica: Replica, relay: Relay, storage: Storage) -> Arc<OutputFiles> {
+        let keeper = Arc::new(Keeper::new(replica, relay, storage));
+        Arc::new(OutputFiles { keeper, requests: Requests::default() })
+    }
+
+    pub async fn list(&self, filter: OutputFilter) -> Result<OutputReport, ApiError> {
+        listing::list(&self.keeper, filter).await
+    }
+
+    pub async fn request(&self, request: StoreRequest) -> Result<StoreProgress, ApiError> {
+        self.keeper.replica.require_level(OUTPUT_FILES_LEVEL).await?;
+        self.requests.poll(&self.keeper, request).await
+    }
+
+    /// While this controller leads, runs one task for each job that waits only for output files.
+    pub async fn serve_waiting_jobs(self: Arc<Self>) {
+        let (replica, mut tasks) =
+            (&self.keeper.replica, BTreeMap::<_, AbortOnDropHandle<()>>::new());
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let mut due = BTreeSet::new();
+            if replica.term().is_some() {
+                replica.raft.read(|state| {
+                    let is_due =
+                        |id: &_| state.jobs.get(id).is_some_and(|it| it.waits_for.is_empty());
+                    due.extend(state.awaiting_output().filter(is_due));
+                });
+            }
+            tasks.retain(|job, task| due.contains(job) && !task.is_finished());
+            for job in due {
+                let start = || drigs_client::spawn(waiting::serve(self.keeper.clone(), job));
+                tasks.entry(job).or_insert_with(|| AbortOnDropHandle::new(start()));
+            }
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Checks and stores the output files that other jobs and datasets read.
+
+use super::keeper::{self, Keeper, Obstacle, last_attempt};
+use crate::{calls::replica::invalid, history::runs, raft::Raft};
+use drigs_client::api::ApiError;
+use drigs_core::model::{BlobKind, Input, Job, JobId, JobSpec, TaskId, UserName};
+use drigs_core::state::Rejection;
+
+/// Checks what the state machine cannot check about the jobs from which `spec` gets files, because they may have left memory.
+///
+/// # Errors
+/// Such a job belongs to another user, or has nothing to give.
+pub async fn check_sources(raft: &Raft, spec: &JobSpec, user: &UserName) -> Result<(), ApiError> {
+    if let Some(resume) = spec.remote().resume.filter(|_| spec.remote().resume_output.is_some())
+        && runs::job(raft, resume.job).await?.user != *user
+    {
+        return Err(invalid(format!("--resume: job {} belongs to another user", resume.job)));
+    }
+    for Input { job: id, .. } in &spec.remote().inputs {
+        let is_known = raft.read(|it| {
+            it.jobs.contains(id) || it.blobs_of(*id, Some(BlobKind::Artifacts)).next().is_some()
+        });
+        // The state machine refuses an unknown job.
+        let Some(job) = (if is_known { None } else { runs::job(raft, *id).await.ok() }) else {
+            continue;
+        };
+        if job.user != *user && !raft.read(|it| it.is_reader(*id, user)) {
+            return Err(Rejection::InputOfOthers(*id).into());
+        }
+        if job.user != *user
+            || !job.spec.remote().artifacts.is_empty()
+            || !job.spec.may_have_own_dir()
+        {
+            return Err(Rejection::ArtifactsGone(*id).into());
+        }
+    }
+    Ok(())
+}
+
+/// Returns the tasks of `job` that `index` selects.
+pub fn tasks(id: JobId, job: &Job, index: Option<u32>) -> Result<Vec<TaskId>, Obstacle> {
+    let all = job.spec.indices();
+    match index {
+        Some(index) if !all.contains(index) => {
+            Err(ApiError::from(Rejection::UnknownTask(id, index)).into())
+        }
+        Some(index) => Ok(vec![TaskId { job: id, index }]),
+        None if all.len() > Input::MAX_TREES as u64 => Err(Obstacle::Permanent(format!(
+            "job {id} has more than {} tasks; name one, such as {id}.0",
+            Input::MAX_TREES
+        ))),
+        None => Ok(all.iter().map(|index| TaskId { job: id, index }).collect()),
+    }
+}
+
+/// Stores the output files at `paths` of the last attempt of each selected task, once that has ended.
+pub async fn store(
+    keeper: &Keeper,
+    id: JobId,
+    job: &Job,
+    index: Option<u32>,
+    paths: &[String],
+) -> Result<(), Obstacle> {
+    let work = tasks(id, job, index)?.into_iter().map(|it| store_task(keeper, it, job, paths));
+    match keeper::all(work.collect()).await?.contains(&true) {
+        true => Ok(()),
+        false => Err(Obstacle::Permanent(String::from("it never started"))),
+    }
+}
+
+/// Returns whether the task has run.
+async fn store_task(
+    keeper: &Keeper,
+    task: TaskId,
+    job: &Job,
+    paths: &[String],
+) -> Result<bool, Obstacle> {
+    if job.queued.contains(task.index)
+        || keeper.replica.raft.read(|it| it.tasks.get(&task).is_some())
+    {
+        return Err(Obstacle::Temporary(format!("task {task} has not ended")));
+    }
+    let runs = keeper.runs(task).await?;
+    for run in last_attempt(&runs) {
+        keeper.store(run, &job.user, paths).await?;
+    }
+    Ok(!runs.is_empty())
+}

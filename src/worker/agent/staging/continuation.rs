@@ -1,0 +1,214 @@
+//! Rebuilds the working directory of an attempt that continues another, from its upload and the other's output files.
+
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use super::{
+    checkpoint,
+    output::restore::{self, Stored},
+    plan::{Directories, Plan},
+    user::{self, io_error},
+};
+use crate::agent::driver::path_text;
+use crate::data::{attempt_dir::given, earlier_path};
+use drigs_client::api::blob::ChunkStore;
+use drigs_client::blob::{
+    self, Limits, Tree,
+    edits::{Edits, Layer, Versions},
+    output::{Manifest, Origin},
+};
+use drigs_client::spawn_blocking;
+use drigs_core::model::{Assignment, Collect as _, Downloads};
+
+#[derive(Default)]
+pub struct Continuation {
+    outputs: Vec<Stored>,
+    /// The origins in the snapshot of a [resumable](Plan::is_resumable) job.
+    snapshot_origins: Vec<Origin>,
+    has_snapshot: bool,
+    /// The paths at which the new upload differs from that of the resumed job.
+    edits: BTreeSet<PathBuf>,
+    /// Whether the snapshot is that of the resumed job, and so is older than the edits.
+    has_copied_snapshot: bool,
+}
+
+impl Continuation {
+    /// Reads the manifests, and compares the uploads.
+    ///
+    /// # Errors
+    /// The new upload conflicts with what the resumed job has left.
+    pub async fn read(
+        store: &Arc<dyn ChunkStore>,
+        assignment: &Assignment,
+        stored: &Downloads,
+    ) -> blob::Result<Continuation> {
+        let (spec, remote) = (&assignment.spec, assignment.spec.remote());
+        let has_copied_snapshot = stored.has_copied_checkpoints;
+        let mut found = Continuation {
+            has_snapshot: !stored.checkpoints.is_empty(),
+            has_copied_snapshot,
+            ..Continuation::default()
+        };
+        for output in &stored.outputs {
+            let tree = Tree::open(store, output.root).await?;
+            found.outputs.push(Stored { manifest: Manifest::read(&tree).await?, tree });
+        }
+        for snapshot in stored.checkpoints.iter().filter(|_| remote.resumable) {
+            found
+                .snapshot_origins
+                .extend(checkpoint::origin_of(&Tree::open(store, snapshot.root).await?).await?);
+        }
+        let has_old_files = has_copied_snapshot || !found.outputs.is_empty();
+        let is_same_upload = stored.original_files == remote.files && spec.files.is_none();
+        let Some((resume, choices)) =
+            remote.resume.zip(remote.resume_output).filter(|_| has_old_files && !is_same_upload)
+        else {
+            return Ok(found);
+        };
+        // Without the original upload, every file counts as new. That can only add conflicts.
+        let mut versions = [Versions::default(), Versions::default()];
+        for (versions, tree) in versions.iter_mut().zip([stored.original_files, remote.files]) {
+            if let Some(tree) = tree {
+                *versions = Versions::of(&Tree::open(store, tree.root).await?).await?;
+            }
+        }
+        let [original, mut new] = versions;
+        if let Some(packed) = spec.files.as_ref().and_then(|it| it.packed.clone()) {
+            let read = move || {
+                let mut archive =
+                    zstd::Decoder::new(&packed[..]).map_err(io_error("decompress", "--files"))?;
+                blob::read_tar(&mut archive, Limits::default(), &mut new).map(|()| new)
+            };
+            new = blob::on_thread(read).await?;
+        }
+        let edits = Edits::between(original, new);
+        if !choices.prefers_upload {
+            let mut layers = Vec::from_iter(
+                found
+                    .outputs
+                    .iter()
+                    .map(|it| Layer::of_output(it.tree.clone(), it.manifest.as_ref())),
+            );
+            for snapshot in stored.checkpoints.iter().filter(|_| has_copied_snapshot) {
+                let tree = Tree::open(store, snapshot.root).await?;
+                layers.push(Layer::of_snapshot(tree, spec, assignment.attempt.task.index).await?);
+            }
+            edits.check(&layers, resume).await?;
+        }
+        Ok(Continuation { edits: edits.paths(), ..found })
+    }
+
+    /// Arranges that the job sees its directory at the earlier path. Returns a notice for the job's output if that is impossible.
+    pub async fn keep_path(
+        &self,
+        plan: &mut Plan,
+        directories: &mut Directories,
+        in_container: bool,
+    ) -> Option<String> {
+        let path = PathBuf::from(&self.origin()?.path);
+        let own = plan.working_dir.clone().filter(|it| directories.is_private && *it != path)?;
+        let attempts = earlier_path::attempts_dir(&path)?.to_owned();
+        if !in_container {
+            let prepared = path.clone();
+            let prepared = spawn_blocking(move || earlier_path::prepare(&prepared)).await.ok()?;
+            // The job's user is let into this worker's own data directory later.
+            let is_own = own.starts_with(&attempts);
+            let enter = move || {
+                user::open_dir(&attempts)
+                    .map(drop)
+                    .or_else(|it| if is_own { Ok(()) } else { Err(it) })
+            };
+            let cause = match prepared {
+                Ok(()) => {
+                    user::run(plan.account.as_ref(), enter).await.err().map(|it| it.to_string())
+                }
+                Err(error) => Some(error.to_string()),
+            };
+            if let Some(cause) = cause {
+                return Some(format!(
+                    "the working directory was {} and is now {}, so absolute paths in the restored files are no longer valid; this worker cannot keep the path ({cause})",
+                    path.display(),
+                    own.display()
+                ));
+            }
+        }
+        plan.show_at(&path, directories);
+        None
+    }
+
+    /// Gives the uploaded files in the attempt's directory `draft` the times that they would have by hand: only the edits are newer
+    /// than the output files. Records the new origin there. `seen` is the path of the working directory. Blocks.
+    pub fn date_upload(&self, draft: &Path, seen: &Path) -> std::io::Result<()> {
+        let Some(Origin { uploaded_at, edited, .. }) = self.origin() else { return Ok(()) };
+        // The clock of the other machine may be ahead.
+        let times = self
+            .outputs
+            .iter()
+            .flat_map(|it| &it.manifest)
+            .flat_map(|it| &it.attributes)
+            .map(|it| it.0);
+        let now = times.map(|it| it + Duration::from_millis(1)).fold(SystemTime::now(), Ord::max);
+        let edited = edited.iter().map(|(path, at)| (PathBuf::from(path), *at));
+        let edited = edited.chain(self.edits.iter().map(|it| (it.clone(), now))).into_map();
+        let uploaded_at = uploaded_at.unwrap_or(now);
+        given::set_times(draft, &|path| edited.get(path).copied().unwrap_or(uploaded_at))?;
+        let edited = edited.into_iter().map(|(path, at)| (path.into(), at)).collect();
+        let origin = Origin {
+            path: path_text(seen),
+            uploaded_at: Some(uploaded_at),
+            edited,
+            deleted: Vec::new(),
+        };
+        super::output::origin::write(draft, &origin)
+    }
+
+    /// Whether [`restore`](Self::restore) or a snapshot changes the working directory.
+    pub fn has_files(&self) -> bool {
+        self.has_snapshot || !self.outputs.is_empty()
+    }
+
+    /// Returns the size of the files that [`restore`](Self::restore) writes.
+    pub fn size(&self) -> u64 {
+        self.outputs.iter().map(|it| it.tree.summary().size).max().unwrap_or(0)
+    }
+
+    /// Repeats the earlier attempt's deletions, and writes its output files. A snapshot is restored afterwards.
+    pub async fn restore(&self, enter: checkpoint::Enter) -> blob::Result<()> {
+        let mut deleted = restore::deleted(&self.outputs);
+        deleted.extend(self.snapshot_origins.iter().flat_map(Origin::deleted_paths));
+        deleted.retain(|it| !self.edits.contains(it));
+        if !deleted.is_empty() {
+            let enter = enter.clone();
+            blob::on_thread(move || restore::delete(&enter()?, &deleted)).await?;
+        }
+        if self.outputs.is_empty() {
+            return Ok(());
+        }
+        let manifests =
+            self.outputs.iter().flat_map(|it| &it.manifest).filter(|_| self.has_snapshot);
+        let synced = manifests.flat_map(|it| &it.synced).map(PathBuf::from);
+        restore::restore(&self.outputs, &self.edits.iter().cloned().chain(synced).into_set(), enter)
+            .await
+    }
+
+    /// Returns the paths below `dir` of the working directory that the snapshot must leave alone, relative to `dir`.
+    pub fn kept_below(&self, dir: &Path) -> BTreeSet<PathBuf> {
+        let edits = self.edits.iter().filter(|_| self.has_copied_snapshot);
+        edits.filter_map(|it| it.strip_prefix(dir).ok().map(Path::to_owned)).into_set()
+    }
+
+    /// Whether the restored files can keep their times, because the upload has got its earlier ones.
+    pub fn keeps_times(&self) -> bool {
+        self.origin().is_some()
+    }
+
+    fn origin(&self) -> Option<&Origin> {
+        self.snapshot_origins
+            .first()
+            .or_else(|| self.outputs.iter().find_map(|it| Some(&it.manifest.as_ref()?.origin)))
+    }
+}

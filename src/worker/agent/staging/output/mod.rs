@@ -1,0 +1,8 @@
+//! Describes, uploads and restores an attempt's [output files](crate::data::attempt_dir::output_files).
+
+pub mod origin;
+pub mod restore;
+mod send;
+mod service;
+
+pub use self::service::{Handover, OutputService};

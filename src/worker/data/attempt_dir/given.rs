@@ -1,0 +1,339 @@
+//! The record of the files with which an attempt began. Everything here blocks.
+//!
+//! A *given* file came with the job's upload, inputs or datasets, or its setup made it. A *restored* file was left by an earlier
+//! attempt. In doubt, such as with a damaged record, a file is neither.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ffi::{CStr, OsStr},
+    fs::{self, File},
+    io::{self, Write as _},
+    os::{fd::BorrowedFd, unix::ffi::OsStrExt as _},
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
+
+use rustix::fs::{
+    AtFlags, FileType, Stat, Timespec, Timestamps, UTIME_OMIT, fstat, readlinkat, utimensat,
+};
+
+use super::{AttemptDir, files::FILES};
+use crate::data::settings::setup::SETUP_LOCK;
+use crate::system::files::create_private;
+use crate::system::tree::{self, Next};
+use drigs_client::blob::Dir;
+use drigs_core::model::{BlobHash, Collect as _};
+
+/// Name of the record. It is changed only in place, because that needs no space and keeps the age of the attempt's directory.
+const RECORD: &str = "given-files";
+const MAX_PATH_BYTES: usize = 4095;
+const RESTORED: u8 = 1;
+const DIRECTORY: u8 = 2;
+const DELETED: u8 = 4;
+
+#[derive(Clone, Debug, Default)]
+pub struct GivenFiles {
+    /// Whether the worker has deleted the unchanged files. What the job had deleted is then marked as [`DELETED`].
+    is_stripped: bool,
+    /// The Unix time of the last change to a file of the upload or the inputs.
+    pub given_at: Duration,
+    /// The Unix time at which a setup succeeded, or zero. It is not in the record.
+    setup_ended_at: Duration,
+    /// Parents come first.
+    entries: Vec<Entry>,
+    /// Whether each [identity](Found::identity) is that of a restored file.
+    identities: BTreeMap<u64, bool>,
+    restored: BTreeSet<PathBuf>,
+}
+
+#[derive(Clone, Debug)]
+struct Entry {
+    flags: u8,
+    identity: u64,
+    path: PathBuf,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source {
+    Given,
+    Restored,
+    /// The attempt's command has written it.
+    Command,
+}
+
+/// A regular file, directory or symbolic link during a [`walk`].
+pub struct Found<'a> {
+    pub parent: BorrowedFd<'a>,
+    pub name: &'a CStr,
+    pub stat: &'a Stat,
+    pub kind: FileType,
+    /// `None` if it is too long for a transfer.
+    pub path: Option<&'a Path>,
+    /// Whether its inode, or that of a directory above it, is among those that the walk was told to mark.
+    pub is_marked: bool,
+}
+
+/// Records the working directory of the attempt's directory `dir` as given. Returns [`GivenFiles::given_at`]. Until the clock of the
+/// file system is past that time, a write could go unnoticed.
+pub fn record(dir: &Path) -> io::Result<Duration> {
+    let mut given = GivenFiles::default();
+    given.add_new(dir, 0);
+    if !given.entries.is_empty() {
+        create_private(&dir.join(RECORD))?.write_all(&given.encode())?;
+    }
+    Ok(given.given_at)
+}
+
+/// Records what has changed since [`record`] as restored. Returns the Unix time of the last such change.
+pub fn record_restored(dir: &Path) -> io::Result<Duration> {
+    let mut given = GivenFiles::read(&AttemptDir::at(dir.to_owned()));
+    let given_at = given.given_at;
+    given.add_new(dir, RESTORED);
+    let restored_at = std::mem::replace(&mut given.given_at, given_at);
+    let _ = fs::remove_file(dir.join(RECORD));
+    create_private(&dir.join(RECORD))?.write_all(&given.encode()).map(|()| restored_at)
+}
+
+/// Sets the modification time of each regular file in the working directory of `dir`.
+pub fn set_times(dir: &Path, time: &dyn Fn(&Path) -> SystemTime) -> io::Result<()> {
+    let mut result = Ok(());
+    walk(&dir.join(FILES), &BTreeSet::new(), &mut |it| {
+        if let Some(path) = it.path.filter(|_| it.kind.is_file()) {
+            let at = unix_time(time(path));
+            let last_modification =
+                Timespec { tv_sec: at.as_secs() as _, tv_nsec: at.subsec_nanos().into() };
+            let times = Timestamps {
+                last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
+                last_modification,
+            };
+            result = result.and(utimensat(it.parent, it.name, &times, AtFlags::SYMLINK_NOFOLLOW));
+        }
+        Next::Enter
+    });
+    Ok(result?)
+}
+
+impl GivenFiles {
+    pub fn read(dir: &AttemptDir) -> GivenFiles {
+        let bytes = fs::read(dir.path().join(RECORD)).unwrap_or_default();
+        let given = GivenFiles::decode(&bytes).unwrap_or_default();
+        GivenFiles { setup_ended_at: setup_ended_at(dir).unwrap_or_default(), ..given }
+    }
+
+    /// Returns a copy that knows when the attempt's setup succeeded, if that is news.
+    pub fn after_setup(&self, dir: &AttemptDir) -> Option<GivenFiles> {
+        let ended = self.setup_ended_at.is_zero().then(|| setup_ended_at(dir))??;
+        Some(GivenFiles { setup_ended_at: ended, ..self.clone() })
+    }
+
+    /// Says where something in the working directory comes from.
+    pub fn source(&self, found: &Found<'_>) -> Source {
+        match found.path {
+            Some(path) => {
+                self.source_of(path, found.identity(path), found.changed_at(), found.kind.is_dir())
+            }
+            None => Source::Command,
+        }
+    }
+
+    /// Whether the regular file at `path` is an unchanged given one. `times` are those of its last modification and its last change.
+    pub fn has_file(&self, path: &Path, inode: u64, size: u64, times: [SystemTime; 2]) -> bool {
+        let times = times.map(unix_time);
+        self.source_of(path, file_identity(path, inode, size, times), times[1], false)
+            == Source::Given
+    }
+
+    pub fn has_link(&self, path: &Path, target: &Path) -> bool {
+        self.identities.get(&identity(path, target.as_os_str().as_bytes())) == Some(&false)
+    }
+
+    pub fn has_directory(&self, path: &Path) -> bool {
+        self.identities.get(&identity(path, &[])) == Some(&false)
+    }
+
+    /// Returns the recorded paths that the working directory `dir` lacks, or has as a directory instead of a file or the reverse.
+    /// Parents come first.
+    pub fn deleted(&self, dir: &Dir) -> Vec<PathBuf> {
+        // A restore may have replaced a given file with a directory, so the last entry of a path counts.
+        let last = self.entries.iter().map(|it| (&it.path, it.flags)).into_map();
+        let first = self.entries.iter().rev().map(|it| (&it.path, it.flags)).into_map();
+        let mut deleted = BTreeSet::<PathBuf>::new();
+        for (path, flags) in last {
+            let is_gone = || match dir.symlink_metadata(path) {
+                Ok(now) => {
+                    [flags, first[path]].iter().any(|it| now.is_dir() != (it & DIRECTORY != 0))
+                }
+                Err(error) => {
+                    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
+                }
+            };
+            let was_inside =
+                || flags & RESTORED == 0 && path.parent().is_some_and(|it| deleted.contains(it));
+            if if self.is_stripped { flags & DELETED != 0 } else { was_inside() || is_gone() } {
+                deleted.insert(path.clone());
+            }
+        }
+        deleted.into_iter().collect()
+    }
+
+    /// Records that the worker is about to delete the unchanged files, so that they are not taken as deleted by the job.
+    pub fn begin_stripping(&mut self, dir: &AttemptDir) -> io::Result<()> {
+        if self.is_stripped || self.entries.is_empty() {
+            return Ok(());
+        }
+        let top = Dir::open_ambient_dir(dir.files(), cap_std::ambient_authority())?;
+        let deleted = self.deleted(&top).into_iter().into_set();
+        self.entries
+            .iter_mut()
+            .filter(|it| deleted.contains(&it.path))
+            .for_each(|it| it.flags |= DELETED);
+        self.is_stripped = true;
+        let mut file = File::options().write(true).open(dir.path().join(RECORD))?;
+        file.write_all(&self.encode()).and_then(|()| file.sync_data())
+    }
+
+    fn source_of(&self, path: &Path, identity: u64, changed_at: Duration, is_dir: bool) -> Source {
+        let is_from_setup = || {
+            let is_during = self.given_at < changed_at && changed_at < self.setup_ended_at;
+            is_during && !self.given_at.is_zero() && !is_dir && !self.restored.contains(path)
+        };
+        match self.identities.get(&identity) {
+            Some(true) => Source::Restored,
+            Some(false) => Source::Given,
+            None if is_from_setup() => Source::Given,
+            None => Source::Command,
+        }
+    }
+
+    /// Adds what the record lacks of the working directory of `dir`.
+    fn add_new(&mut self, dir: &Path, flags: u8) {
+        walk(&dir.join(FILES), &BTreeSet::new(), &mut |it| {
+            if let Some(path) = it.path
+                && let identity = it.identity(path)
+                && !self.identities.contains_key(&identity)
+            {
+                self.given_at = self.given_at.max(it.changed_at());
+                let flags = flags | if it.kind.is_dir() { DIRECTORY } else { 0 };
+                self.entries.push(Entry { flags, identity, path: path.to_owned() });
+            }
+            Next::Enter
+        });
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let mut bytes = vec![u8::from(self.is_stripped)];
+        bytes.extend((self.given_at.as_nanos() as u64).to_le_bytes());
+        for Entry { flags, identity, path } in &self.entries {
+            bytes.push(*flags);
+            bytes.extend(identity.to_le_bytes());
+            bytes.extend(path.as_os_str().as_bytes());
+            bytes.push(0);
+        }
+        bytes
+    }
+
+    fn decode(bytes: &[u8]) -> Option<GivenFiles> {
+        let (is_stripped, rest) = bytes.split_first()?;
+        let (given_at, mut rest) = rest.split_first_chunk()?;
+        let given_at = Duration::from_nanos(u64::from_le_bytes(*given_at));
+        let mut given =
+            GivenFiles { is_stripped: *is_stripped != 0, given_at, ..GivenFiles::default() };
+        while let Some((&flags, after)) = rest.split_first() {
+            let (identity, after) = after.split_first_chunk()?;
+            let name =
+                CStr::from_bytes_until_nul(after).ok().filter(|it| !it.is_empty())?.to_bytes();
+            let (identity, path) =
+                (u64::from_le_bytes(*identity), PathBuf::from(OsStr::from_bytes(name)));
+            given.identities.insert(identity, flags & RESTORED != 0);
+            given.restored.extend((flags & RESTORED != 0).then(|| path.clone()));
+            given.entries.push(Entry { flags, identity, path });
+            rest = &after[name.len() + 1..];
+        }
+        Some(given)
+    }
+}
+
+impl Found<'_> {
+    /// The Unix time of its last change, which a job cannot set.
+    pub fn changed_at(&self) -> Duration {
+        stat_time(self.stat.st_ctime, self.stat.st_ctime_nsec)
+    }
+
+    pub fn modified_at(&self) -> Duration {
+        stat_time(self.stat.st_mtime, self.stat.st_mtime_nsec)
+    }
+
+    pub fn link_target(&self) -> PathBuf {
+        let target = readlinkat(self.parent, self.name, Vec::new()).unwrap_or_default();
+        OsStr::from_bytes(target.as_bytes()).into()
+    }
+
+    /// Returns a hash that changes with the path, with a link's target, and with a file's inode, size and times.
+    fn identity(&self, path: &Path) -> u64 {
+        match self.kind {
+            FileType::Directory => identity(path, &[]),
+            FileType::Symlink => identity(path, self.link_target().as_os_str().as_bytes()),
+            _ => file_identity(
+                path,
+                self.stat.st_ino,
+                self.stat.st_size.unsigned_abs(),
+                [self.modified_at(), self.changed_at()],
+            ),
+        }
+    }
+}
+
+/// Visits the files, directories and links below `root`, parents first. Returns whether all directories could be read.
+pub fn walk(
+    root: &Path,
+    marked: &BTreeSet<u64>,
+    visit: &mut dyn FnMut(&Found<'_>) -> Next,
+) -> bool {
+    // For each directory's inode: its path, and whether it is marked.
+    let (mut dirs, mut is_complete) = (BTreeMap::<u64, (Option<PathBuf>, bool)>::new(), true);
+    let walked = tree::walk(root, &mut |parent, name, stat| {
+        let above = fstat(parent).map_or(0, |it| it.st_ino);
+        let (dir, is_marked) =
+            dirs.entry(above).or_insert_with(|| (Some(PathBuf::new()), marked.contains(&above)));
+        let path = dir.as_ref().map(|it| it.join(OsStr::from_bytes(name.to_bytes())));
+        let path = path.filter(|it| it.as_os_str().len() <= MAX_PATH_BYTES);
+        let (is_marked, kind) =
+            (*is_marked || marked.contains(&stat.st_ino), FileType::from_raw_mode(stat.st_mode));
+        if !(kind.is_dir() || kind.is_file() || kind.is_symlink()) {
+            return Next::Skip;
+        }
+        let next = visit(&Found { parent, name, stat, kind, path: path.as_deref(), is_marked });
+        if kind.is_dir() {
+            dirs.insert(stat.st_ino, (path, is_marked));
+            is_complete &= stat.st_mode & 0o500 == 0o500;
+        }
+        next
+    });
+    walked.is_ok() && is_complete
+}
+
+fn setup_ended_at(dir: &AttemptDir) -> Option<Duration> {
+    let lock = dir.path().join(SETUP_LOCK).metadata().ok().filter(|it| it.len() > 0)?;
+    lock.modified().ok().map(unix_time)
+}
+
+fn file_identity(path: &Path, inode: u64, size: u64, times: [Duration; 2]) -> u64 {
+    let [modified, changed] = times.map(|it| it.as_nanos());
+    identity(
+        path,
+        [inode.into(), size.into(), modified, changed].map(u128::to_le_bytes).as_flattened(),
+    )
+}
+
+fn identity(path: &Path, rest: &[u8]) -> u64 {
+    let hash = BlobHash::of(&[path.as_os_str().as_bytes(), &[0], rest].concat());
+    u64::from_le_bytes(hash.0.as_chunks().0[0])
+}
+
+fn unix_time(at: SystemTime) -> Duration {
+    at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
+}
+
+fn stat_time(seconds: i64, nanos: impl TryInto<u32>) -> Duration {
+    Duration::new(seconds.max(0).unsigned_abs(), nanos.try_into().unwrap_or(0))
+}

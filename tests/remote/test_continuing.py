@@ -1,0 +1,203 @@
+"""`drigs rerun --resume` and `--resumable` are like repeating the command in the same directory, at the same path."""
+
+import os
+import shutil
+import subprocess
+
+from docker_worker import add_docker_worker
+from drigs_testing import wait_for
+from project_helpers import ProjectTest, on, sh, until_exists
+
+# Makes one step, and then exits with $CODE. It finds its last checkpoint by an absolute path.
+TRAIN = """set -e
+step=1; [ ! -e latest ] || step=$(($(cat "$(cat latest)") + ${by:-1}))
+mkdir -p runs; echo $step >runs/step-$step; echo "$PWD/runs/step-$step" >latest
+echo got $step $(cat config 2>/dev/null)
+exit ${CODE:-0}
+"""
+# Each run changes the directory in ways that a copy can lose, and first prints what it finds there.
+AWKWARD = """set -e
+n=$(($(cat count 2>/dev/null || echo 0) + 1))
+find . -mindepth 1 ! -name '.drigs*' -printf '%y %m %p %l\\n' | LC_ALL=C sort | sed 's/^/got /'
+echo got $(ls -t run-*/weights source 2>/dev/null) $(cat last/weights source 2>/dev/null)
+echo $n >count; mkdir run-$n empty-$n; echo $n >run-$n/weights; ln -sfn run-$n last; ln -s /etc/hostname host-$n
+touch -d "+$((10 - n)) min" run-$n/weights; chmod 600 run-$n/weights; touch "odd name $n"; chmod +x "odd name $n"
+case $n in
+  1) rm -r doomed; mv moved moved.old; rm becomes-dir; mkdir becomes-dir; echo >becomes-dir/file; chmod +x tool;;
+  2) rm -r empty-1 becomes-dir; echo again >doomed; echo more >>source;;
+esac
+"""
+
+
+class ContinuingTest(ProjectTest):
+    def train(self, *flags, status="FAILED"):
+        self.write({"train.sh": TRAIN})
+        job = self.cluster.submit("--files", ".", "-e", f"CODE={int(status == 'FAILED')}", *flags, "--", "sh", "train.sh")
+        self.finish(job, status)
+        return job
+
+    def resume(self, job, *flags):
+        return self.cluster.json("rerun", job, "--resume", "-e", "CODE=0", *flags)["job_id"]
+
+
+class Resume(ContinuingTest):
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        cls.first, cls.second = cls.add_worker(), cls.add_worker()
+
+    def test_a_job_without_flags_continues_on_other_workers_at_its_path(self):
+        """argman/EAST#231 and facebookresearch/metaseq#708: a checkpoint names absolute paths. mozilla/DeepSpeech#447."""
+        crashed = self.train(*on(self.first))
+        self.assertEqual(self.cluster.json("storage", "list", "--job", crashed, "--kind", "output"), [])
+        second = self.resume(crashed, *on(self.second))
+        self.assertEqual(self.got(second), ["2"])
+        third = self.resume(second, *on(self.first))
+        self.assertEqual(self.got(third), ["3"])
+        self.assertEqual(self.got(self.http_submit({}, f"/v1/jobs/{third}/rerun?resume=true")), ["4"])
+        self.assertEqual(self.got(self.resume(crashed, "-e", "by=10", *on(self.first))), ["11"])
+        self.assertEqual(self.got(self.cluster.json("rerun", third)["job_id"]), ["1"])
+
+    def test_each_resume_finds_the_directory_of_a_run_by_hand(self):
+        """UKGovernmentBEIS/inspect_ai#5238: links were lost. htcondor/htmap#98 and cooperative-computing-lab/cctools#1336."""
+        self.write({"run.sh": AWKWARD, "doomed/file": "", "moved": "1", "becomes-dir": "", "tool": "", "source": "source\n"})
+        by_hand = shutil.copytree(self.dir, f"{self.dir}-by-hand")
+        job = self.cluster.submit("--files", ".", *on(self.first), "--", "sh", "run.sh")
+        for worker in self.second, self.first, self.second, None:
+            expected = subprocess.check_output(["sh", "run.sh"], cwd=by_hand, text=True, umask=0o022)
+            self.assertEqual(self.got(job), [it.removeprefix("got ") for it in expected.splitlines()])
+            job = worker and self.resume(job, *on(worker))
+
+    def test_the_side_that_changed_wins(self):
+        self.write({"config": "old", "notes": "uploaded", "unused": "", "same": "old", "mode": "old"})
+        script = "echo job >notes; echo both >same; chmod +x mode; touch config"
+        job = self.cluster.submit("--files", ".", *sh(script))
+        self.finish(job)
+        self.write({"config": "new", "same": "both\n", "added": "added", "mode": "edited"})
+        (self.dir / "unused").unlink()
+        show = sh("echo got $(ls) $(cat config notes same added mode); [ config -nt notes ]")
+        expected = ["added config mode notes same newjob both addededited"]
+        self.assertEqual(self.got(edited := self.resume(job, "--files", ".", *show)), expected)
+        self.assertEqual(self.got(self.resume(edited)), expected)
+
+    def test_a_file_that_both_have_changed_is_refused_with_the_way_out(self):
+        self.write({"config": "old", "other": "old"})
+        job = self.cluster.submit("--files", ".", *sh("echo job >config; rm other"))
+        self.finish(job)
+        self.write({"config": "mine ", "other": "edited"})
+        show = ["--files", ".", *sh("echo got $(cat config other)")]
+        self.assertRegex(self.cluster.error("rerun", job, "--resume", *show), "(?s)`config`.*`other`.*--prefer-upload")
+        self.assertEqual(self.got(self.resume(job, "--prefer-upload", *show)), ["mine edited"])
+        self.assertEqual(self.cluster.drigs("cp", f"{job}:config", "-").stdout, "job\n")
+
+    def test_several_independent_attempts_need_a_choice(self):
+        """lanl/BEE#1069: a restart took the files of another run."""
+        script = "[ ! -e made ] || { echo got $(cat made); exit; }; echo $DRIGS_ATTEMPT >made; false"
+        job = self.cluster.submit("--files", ".", "--retry", 1, *sh(script))
+        self.finish(job, "FAILED")
+        self.assertIn("an earlier attempt left output files", self.logs(job))
+        self.assertNotIn("earlier attempt", self.cluster.drigs("logs", job, "--attempt", 1).stdout)
+        self.assertRegex(self.cluster.error("rerun", job, "--resume"), "attempt 1: 1 file.*attempt 2: 1 file.*--attempt N")
+        for attempt in "12":
+            self.assertEqual(self.got(self.resume(job, "--attempt", attempt)), [attempt])
+            self.assertEqual(self.got(self.client.rerun(job, resume=True, attempt=int(attempt))), [attempt])
+            self.assertEqual(self.cluster.drigs("cp", "--attempt", attempt, f"{job}:made", "-").stdout, f"{attempt}\n")
+
+    def test_attempts_that_wrote_nothing_need_no_choice_and_no_notice(self):
+        script = "[ ! -e made ] || { echo got made; exit; }; [ $DRIGS_ATTEMPT = 1 ] || touch made; false"
+        job = self.cluster.submit("--files", ".", "--retry", 1, *sh(script))
+        self.finish(job, "FAILED")
+        self.assertNotIn("earlier attempt", self.logs(job))
+        self.assertEqual(self.got(self.resume(job)), ["made"])
+        self.finish(idle := self.cluster.submit("--files", ".", "--", "true"))
+        self.assertIn("left no output files", self.cluster.error("rerun", idle, "--resume"))
+
+    def test_each_task_of_a_sweep_continues_its_own_files(self):
+        self.write({"train.sh": TRAIN})
+        sweep = self.cluster.submit("--files", ".", "--sweep", "by=10,100", "--", "sh", "train.sh")
+        self.assertEqual(self.got(sweep), ["1", "1"])
+        self.assertEqual(self.got(again := self.resume(sweep)), ["11", "101"])
+        self.assertEqual(self.got(self.resume(f"{again}.1", "--sweep", "by=1,2")), ["102", "103"])
+
+    def test_a_project_continues_with_its_environment_and_new_code(self):
+        self.write_requirements("continued")
+        code = "import continued, os; open('log', 'a').write('{}'); print('got', open('log').read(), sorted(os.listdir()))"
+        self.write({"main.py": code.format("a")})
+        job = self.cluster.submit("--project", *on(self.first), "--", "python", "main.py")
+        (first,) = self.got(job)
+        self.assertEqual([it["path"] for it in self.cluster.json("artifacts", "--output-files", job)[0]["files"]], ["log"])
+        self.write({"main.py": code.format("b")})
+        self.assertEqual(self.got(self.resume(job, "--project", *on(self.second))), [first.replace("a", "ab", 1)])
+
+    def test_a_resume_waits_for_the_worker_that_has_the_files(self):
+        """facebookresearch/metaseq#602: a job started afresh because it could not reach its checkpoint."""
+        crashed = self.train(*on(self.first))
+        self.first.kill()
+        try:
+            wait_for("the worker to be away", lambda: self.cluster.json("artifacts", "--output-files", crashed)[0]["place"] == "away")
+            job = self.resume(crashed, *on(self.second))
+            wait_for(lambda: self.explain(job), lambda: f"{self.first.name} is not connected" in self.explain(job))
+            self.assertEqual(self.cluster.json("inspect", job)["started_at"], None)
+        finally:
+            self.first.start()
+        self.assertEqual(self.got(job), ["2"])
+
+    def test_deleted_files_are_never_replaced_by_a_fresh_start(self):
+        crashed = self.train()
+        held = self.resume(crashed, "--after-any", blocker := self.cluster.submit("--hold", "--", "true"))
+        self.cluster.drigs("storage", "delete", crashed)
+        self.cluster.drigs("release", blocker)
+        ended = self.client.wait(str(held), 60)
+        self.assertIn("was deleted", ended.ended.message)
+        self.assertIsNone(ended.started_at)
+
+    def test_a_worker_that_cannot_keep_the_path_says_so(self):
+        job = self.cluster.submit("--files", ".", *on(self.first), *sh("echo more >>log; echo got $(cat log)"))
+        self.finish(job)
+        plain = self.add_worker(has_tools=False, can_mount=False)
+        self.addCleanup(self.cluster.drigs, "drain", plain.name, token=self.cluster.secret)
+        self.assertEqual(self.got(again := self.resume(job, *on(plain))), ["more more"])
+        self.assertIn("cannot keep the path", self.logs(again))
+
+    def test_every_retry_of_a_resumable_job_continues(self):
+        self.write({"train.sh": TRAIN.replace("exit ${CODE:-0}", "rm -f once; [ $step -ge 3 ]"), "once": "", "config": "a"})
+        job = self.cluster.submit("--files", ".", "--resumable", "--retry", 2, *sh("[ ! -e latest ] || [ ! -e once ]; sh train.sh"))
+        self.assertEqual(self.got(job), ["3 a"])
+        self.assertNotIn("earlier attempt left", self.logs(job))
+        self.write({"config": "b"})
+        self.assertEqual(self.got(self.resume(job, "--files", ".")), ["4 b"])
+        self.assertIn("--project or --files", self.cluster.error("submit", "--resumable", "--", "true"))
+
+
+class Accounts(ContinuingTest):
+    def test_an_account_continues_its_own_files_and_nobody_elses(self):
+        first, second = (self.add_worker(has_tools=False, per_user=True) for _ in range(2))
+        job = self.train(*on(first))
+        for step, worker in enumerate([second, first, first], 2):
+            self.assertEqual(self.got(job := self.resume(job, *on(worker))), [str(step)])
+        self.cluster.drigs("grant", job, "bob")
+        self.assertIn("private", self.cluster.error("rerun", job, "--resume", token=self.bob))
+
+
+class LostMachines(ContinuingTest):
+    def test_a_resumable_job_continues_without_its_machine(self):
+        doomed = self.add_worker(has_tools=False)
+        self.write({"train.sh": TRAIN})
+        job = self.cluster.submit("--files", ".", "--resumable", *sh(f"sh train.sh; [ -e runs/step-2 ] || {until_exists('never')}"))
+        wait_for("the snapshot", lambda: self.cluster.drigs("cp", "--checkpoint", f"{job}:latest", "-", check=False).stdout)
+        self.add_worker(has_tools=False)
+        doomed.destroy()
+        delete = "worker", "delete", "-y", doomed.name
+        wait_for("the deletion", lambda: self.cluster.drigs(*delete, token=self.cluster.secret, check=False).returncode == 0)
+        self.assertEqual(self.got(job), ["2"])
+        self.assertFalse(os.path.exists(doomed.data))
+
+
+class Containers(ContinuingTest):
+    def test_a_container_continues_at_its_path(self):
+        with self.as_admin():
+            first, second = (add_docker_worker(self.cluster) for _ in range(2))
+        self.cluster.wait_for_worker(first), self.cluster.wait_for_worker(second)
+        job = self.train("--image", "small", *on(first))
+        for step, worker in enumerate([second, first], 2):
+            self.assertEqual(self.got(job := self.resume(job, *on(worker))), [str(step)])

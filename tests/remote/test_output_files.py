@@ -1,0 +1,139 @@
+"""The owner of a job that named no artifacts can find, fetch and store what it wrote. Nobody else can."""
+
+import signal
+
+from drigs_testing import TIMEOUT, wait_for
+from project_helpers import ProjectTest, on, sh, until_exists
+
+WRITE = "mkdir -p out; echo weights >out/model; echo key >private"
+
+
+class OutputTest(ProjectTest):
+    def setUp(self):
+        super().setUp()
+        self.write({"code": "uploaded"})
+
+    def submit(self, *flags, script=WRITE):
+        return self.cluster.submit("--files", ".", *flags, *sh(script))
+
+    def finished(self, *flags, script=WRITE):
+        self.finish(job := self.submit(*flags, script=script))
+        return job
+
+    def read(self, job, path, *flags, **options):
+        return self.cluster.drigs("cp", *flags, f"{job}:{path}", "-", **options).stdout
+
+    def output(self, job):
+        (entry,) = self.cluster.json("artifacts", "--output-files", job)
+        return entry
+
+    def artifacts(self, job):
+        return self.cluster.drigs("artifacts", job, check=False).stdout
+
+
+class Finding(OutputTest):
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        cls.worker, cls.other = cls.add_worker(has_tools=False), cls.add_worker(has_tools=False)
+
+    def test_run_ends_with_a_command_that_fetches_them(self):
+        done = self.cluster.drigs("run", "--files", ".", *sh(f"{WRITE}; echo done; exit 3"), check=False)
+        self.assertEqual((done.returncode, done.stdout), (3, "done\n"))
+        last = done.stderr.splitlines()[-1]
+        self.assertRegex(last, r"left 2 output files \(12 ?B\), kept by worker-\d until ")
+        self.cluster.drigs(*(command := last.split("`")[1].split()[1:]))
+        self.assertEqual((self.dir / command[-1] / "out/model").read_text(), "weights\n")
+
+    def test_run_says_nothing_if_there_is_nothing_to_fetch(self):
+        for flags in ["--files", ".", "--", "cat", "code"], ["--", "true"], ["--files", ".", "--artifacts", "out", *sh(WRITE)]:
+            self.assertNotIn("output file", self.cluster.drigs("run", *flags).stderr)
+
+    def test_they_are_listed_without_the_upload_and_are_not_stored_unasked(self):
+        job = self.finished(*on(self.worker))
+        entry = self.output(job)
+        self.assertEqual([it["path"] for it in entry["files"]], ["out/model", "private"])
+        self.assertEqual((entry["place"], entry["worker"], entry["is_stored"]), ("worker", self.worker.name, False))
+        self.assertIsNotNone(entry["expires_at"])
+        self.assertRegex(self.cluster.drigs("inspect", job).stdout, f"2 files .* on {self.worker.name} until ")
+        self.assertEqual(self.http("GET", f"/v1/jobs/{job}/output-files")[1]["attempts"][0]["file_count"], 2)
+
+    def test_another_job_reads_them_as_its_input(self):
+        first = self.submit(*on(self.worker), script=f"{until_exists('input')}; {WRITE}")
+        second = self.submit(*on(self.other), "--input", first, script=f"echo got $(cat inputs/{first}/out/model) $(ls inputs/{first})")
+        (self.worker.dir / "scratch/input").touch()
+        self.assertEqual(self.got(second), ["weights out private"])
+        self.assertEqual(self.output(second)["file_count"], 0)
+        self.assertTrue(self.output(first)["is_stored"])
+
+    def test_an_input_with_a_path_stores_only_that(self):
+        first = self.finished()
+        self.assertEqual(self.got(self.submit("--input", f"{first}:out", script="echo got $(find inputs -type f | xargs cat)")), ["weights"])
+        self.assertFalse(self.output(first)["is_stored"])
+        self.assertEqual(self.got(self.submit("--input", f"{first}:private", script="echo got $(find inputs -type f | xargs cat)")), ["key"])
+
+    def test_they_become_a_dataset(self):
+        self.cluster.drigs("dataset", "create", "made", "--from-job", f"{self.finished()}:out")
+        self.assertEqual(self.got(self.submit("--dataset", "made:data", script="echo got $(find -L data -type f | xargs cat)")), ["weights"])
+
+    def test_a_finished_job_gets_artifacts(self):
+        job = self.finished()
+        self.assertIn("`absent` does not exist", self.cluster.error("update", job, "--artifacts", "absent"))
+        self.cluster.drigs("update", job, "--artifacts", "out")
+        self.assertIn("out/model", self.artifacts(job))
+        self.assertNotIn("private", self.artifacts(job))
+        self.cluster.drigs("update", job, "--artifacts", "private")
+        self.assertRegex(self.artifacts(job), "(?s)out/model.*private")
+
+    def test_a_running_job_gets_artifacts_which_its_end_replaces(self):
+        job = self.submit(*on(self.worker), script=f"{WRITE}; echo ready; {until_exists('end')}; echo final >out/model")
+        self.wait_for_log(job, "ready")
+        self.cluster.drigs("update", job, "--artifacts", "out")
+        self.assertIn("out/model", self.artifacts(job))
+        (self.worker.dir / "scratch/end").touch()
+        self.finish(job)
+        self.assertEqual(self.read(job, "out/model", "--from", "store"), "final\n")
+
+    def test_a_reader_gets_only_named_files(self):
+        plain, resumable = self.finished(), self.finished("--resumable", "--artifacts", "out")
+        self.finish(self.cluster.json("rerun", plain, "--resume")["job_id"])
+        for job in plain, resumable:
+            self.cluster.drigs("grant", job, "bob")
+            for flags in [], ["--checkpoint"], ["--from", "worker"], ["--from", "store"]:
+                self.assertNotIn("key", self.read(job, "private", *flags, token=self.bob, check=False))
+                self.assertNotIn("private", self.cluster.drigs("artifacts", *flags[:1], job, token=self.bob, check=False).stdout)
+            for command in ["artifacts", "--output-files", job], ["update", job, "--artifacts", "private"]:
+                self.cluster.error(*command, token=self.bob)
+            self.assertEqual(self.http("GET", f"/v1/jobs/{job}/output-files", token=self.bob)[0], 403)
+        self.cluster.error("dataset", "create", "taken", "--from-job", plain, token=self.bob)
+        reading = self.cluster.drigs("run", "--input", plain, *sh("cat inputs/*/private"), token=self.bob, check=False)
+        self.assertNotIn("key", reading.stdout)
+        self.assertNotEqual(reading.returncode, 0)
+        self.cluster.drigs("update", plain, "--artifacts", "out")
+        for job in plain, resumable:
+            self.assertEqual(self.read(job, "out/model", token=self.bob), "weights\n")
+
+
+class VanishingWorkers(OutputTest):
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        cls.lasting = cls.add_worker(has_tools=False)
+
+    def assert_outlives(self, job, worker):
+        worker.destroy()
+        self.assertEqual(self.read(job, "out/model"), "weights\n")
+        resumed = self.cluster.json("rerun", job, "--resume", *on(self.lasting), *sh("echo got $(cat private code)"))["job_id"]
+        self.assertEqual(self.got(resumed), ["key uploaded"])
+
+    def test_an_ephemeral_worker_stores_them_before_the_job_ends(self):
+        worker = self.add_worker("--ephemeral", has_tools=False)
+        self.assert_outlives(self.finished(*on(worker)), worker)
+
+    def test_a_worker_stores_them_after_its_termination_notice(self):
+        worker = self.add_worker(has_tools=False)
+        job = self.finished(*on(worker))
+        worker.process.send_signal(signal.SIGUSR1)
+        worker.process.wait(TIMEOUT)
+        wait_for("the files to be stored", lambda: self.output(job)["is_stored"])
+        self.assert_outlives(job, worker)
