@@ -155,6 +155,13 @@ impl Ledger {
             && own.outside.saturating_sub(own.first_outside) < own.size()
     }
 
+    /// Whether the job still grows in proportion to its size, and the use outside DRIGS has grown by less than that size in its life.
+    pub fn is_adding(&self, attempt: AttemptId) -> bool {
+        self.jobs.get(&attempt).is_some_and(|it| {
+            it.growth() > it.size() / 8 && it.outside.saturating_sub(it.first_outside) < it.size()
+        })
+    }
+
     pub fn blame(&self, attempt: AttemptId) -> Blame {
         let Some((own, last)) = self.jobs.get(&attempt).zip(self.last()) else {
             return Blame::Crowded;

@@ -70,6 +70,7 @@ const JUDGE_CHECKS: u32 = 12;
 
 /// The pause after an eviction is this time, plus [`PAUSE_FACTOR`] times its duration.
 const MIN_PAUSE: Duration = Duration::from_secs(2);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
 const PAUSE_FACTOR: u32 = 20;
 const MAX_EVICTION_WAIT: Duration = Duration::from_secs(5);
 const RESERVE_FILES: usize = 24;
@@ -214,7 +215,8 @@ impl Evictor {
                     staging::sweep_checkpoints(&dir);
                     room::for_low_disk(&dir);
                     shortages.iter().for_each(|it| it.relieve(&dir));
-                    next = Instant::now() + MIN_PAUSE + PAUSE_FACTOR * began.elapsed();
+                    next =
+                        Instant::now() + MAX_PAUSE.min(MIN_PAUSE + PAUSE_FACTOR * began.elapsed());
                 }
             }
         })?;

@@ -45,6 +45,15 @@ impl Owners {
         self.files.range((inode, Duration::ZERO)..=(inode, Duration::MAX)).next().is_some()
     }
 
+    /// Forgets the attempts that `keep` refuses, and their files.
+    pub fn retain(&mut self, keep: impl Fn(AttemptId) -> bool) {
+        let count = self.before.len();
+        self.before.retain(|id, _| keep(*id));
+        if self.before.len() < count {
+            self.files.retain(|_, (owner, _)| self.before.contains_key(owner));
+        }
+    }
+
     /// Returns each attempt's total. `files` has those that are known or have changed, and the free amount has fallen by `lost`.
     pub fn update(
         &mut self,

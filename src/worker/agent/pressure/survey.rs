@@ -16,6 +16,7 @@ use super::{
     places::{self, Mounts},
 };
 use crate::data::attempt_dir::{DataDir, TMP_LINK};
+use crate::data::room::CHUNKS;
 use crate::system::clock::CLOCK_TICK;
 use crate::system::space::{Amount, Resource};
 use crate::system::tree::{self, Next};
@@ -46,6 +47,17 @@ impl Surveyor {
         Surveyor { device, resource, owners, since: unix_time(), found, holdings }
     }
 
+    /// Leaves the attempts that have finished since the last survey to the archive, which measures each only once.
+    pub fn forget_archived(&mut self, data: &DataDir) {
+        self.owners.retain(|attempt| {
+            let is_archived = !data.attempt(attempt).path().exists();
+            if is_archived && data.archive().size_of(attempt).is_zero() {
+                data.archive().measure(&data.finished().join(attempt.to_string()));
+            }
+            !is_archived
+        });
+    }
+
     /// Returns each job's total. The free amount has fallen by `lost` since the previous call. A *complete* survey also measures the
     /// directories that no job uses.
     pub fn take(
@@ -56,6 +68,7 @@ impl Surveyor {
         is_complete: bool,
     ) -> BTreeMap<AttemptId, u64> {
         let began = unix_time();
+        self.forget_archived(data);
         let writer =
             |it: &Job| Writer { uid: it.uid(), own: 0, wrote: it.wrote(), ended_at: it.ended_at };
         let mut writers = jobs.iter().map(|it| (it.launch.attempt, writer(it))).into_map();
@@ -66,6 +79,8 @@ impl Surveyor {
         let roots = self.roots(data, jobs, is_complete);
         let finished = data.finished().metadata().ok().filter(|it| it.dev() == self.device);
         let finished = finished.map(|it| it.ino());
+        // The agent writes the cache, also if it has the uid of a job.
+        let cache = data.root().join(CHUNKS).metadata().ok().map(|it| it.ino());
         for (inode, (dir, attempt)) in &roots {
             if Some(*inode) == finished {
                 continue;
@@ -84,7 +99,8 @@ impl Surveyor {
                 let is_recent = stat.st_ctime.unsigned_abs() >= self.since.as_secs();
                 if attempt.is_some() {
                     open.get(&stat.st_ino).inspect(|id| _ = files.remove(id));
-                } else if (is_recent || self.owners.knows(stat.st_ino))
+                } else if Some(*inode) != cache
+                    && (is_recent || self.owners.knows(stat.st_ino))
                     && let Ok(stat) = statx(parent, name, AtFlags::SYMLINK_NOFOLLOW, FIELDS)
                     && let Some((id, file)) = self.file(&stat)
                 {
@@ -105,8 +121,7 @@ impl Surveyor {
             self.holdings
                 .extend(held.into_iter().map(|(uid, amount)| ((uid, dir.clone()), amount)));
         }
-        // The archive measures each finished attempt only once.
-        if finished.is_some() && data.archive().list().is_ok() {
+        if finished.is_some() {
             let sizes = data.archive().sizes().into_iter();
             self.holdings
                 .extend(sizes.map(|(uid, it)| ((uid, data.finished()), self.resource.of(it))));
@@ -163,6 +178,7 @@ impl Surveyor {
             let stat = dir.metadata().ok().filter(|it| it.is_dir() && it.dev() == self.device)?;
             Some(roots.entry(stat.ino()).or_insert((dir, attempt)).0.clone())
         };
+        add(&data.root().join(CHUNKS), None);
         let mut own = BTreeSet::new();
         for (dir, attempt) in places::attempts(data.attempts()) {
             own.extend([dir.join(TMP_LINK), dir].iter().filter_map(|it| add(it, Some(attempt))));

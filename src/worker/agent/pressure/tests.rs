@@ -351,3 +351,11 @@ fn a_large_disk_is_listed_early() {
         assert_eq!(space.warning(), Amount { bytes: warning, inodes: 0 });
     }
 }
+
+#[test]
+fn only_a_job_that_still_writes_more_than_the_outside_is_adding() {
+    let is_adding = |rows: &[&[u64]]| ledger(rows).is_adding(id(0));
+    assert!(is_adding(&[&[10, 0], &[10, 1], &[10, 2], &[10, 3], &[10, 4]]));
+    assert!(!is_adding(&[&[10, 0], &[10, 4], &[10, 4], &[10, 4], &[10, 4], &[10, 4]]));
+    assert!(!is_adding(&[&[10, 0], &[20, 1], &[30, 2], &[40, 3], &[50, 4]]));
+}

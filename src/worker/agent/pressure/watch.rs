@@ -1,7 +1,7 @@
 //! Follows one resource of one file system: when to survey it, whom to stop, and what to tell the jobs.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
@@ -16,7 +16,7 @@ use super::{
 use crate::data::attempt_dir::DataDir;
 use crate::system::clock::BootTime;
 use crate::system::space::{Resource, Space};
-use drigs_core::model::{AttemptId, Bytes, Room, Sort as _, UserName};
+use drigs_core::model::{AttemptId, Bytes, JobId, Room, Sort as _, UserName};
 
 pub struct Watch {
     pub place: Place,
@@ -35,6 +35,8 @@ pub struct Watch {
     stopped: Option<AttemptId>,
     /// The attempts that have filled the disk of the data directory, and so can lose output files. A restart forgets them.
     causes: BTreeMap<AttemptId, Cause>,
+    /// The jobs whose tasks have filled that disk together.
+    filling_arrays: BTreeSet<JobId>,
 }
 
 struct Cause {
@@ -42,6 +44,8 @@ struct Cause {
     outside: u64,
     /// Whether the attempt has ended or was stopped. Until then, it is forgiven when the disk recovers.
     is_final: bool,
+    /// Whether the disk has been low ever since.
+    is_current: bool,
 }
 
 /// How long a job can take to exit after a failed write.
@@ -70,6 +74,7 @@ impl Watch {
             verdicts: BTreeMap::new(),
             stopped: None,
             causes: BTreeMap::new(),
+            filling_arrays: BTreeSet::new(),
         }
     }
 
@@ -79,6 +84,7 @@ impl Watch {
         if !self.is_low() {
             self.unsettled_at = Instant::now();
             self.causes.retain(|_, it| it.is_final);
+            self.causes.values_mut().for_each(|it| it.is_current = false);
         }
     }
 
@@ -86,6 +92,7 @@ impl Watch {
     pub fn survey(&mut self, data: &DataDir, has_ended: bool) -> Option<(AttemptId, Verdict)> {
         let (began, minimum) = (Instant::now(), self.minimum());
         if minimum == 0 || !(self.is_due() || has_ended && self.is_low()) {
+            self.surveyor.forget_archived(data);
             return None;
         }
         let attempts = places::attempts(data.attempts());
@@ -126,7 +133,10 @@ impl Watch {
     pub fn stop(&mut self, attempt: AttemptId) {
         self.stopped = Some(attempt);
         if self.place.has_data && self.ledger.has_filled(attempt, |_| false) {
-            self.causes.insert(attempt, Cause { outside: self.outside(), is_final: true });
+            self.causes.insert(
+                attempt,
+                Cause { outside: self.outside(), is_final: true, is_current: true },
+            );
         }
     }
 
@@ -142,7 +152,8 @@ impl Watch {
         )
     }
 
-    /// Returns the users whose output files take more than a filling disk has free, each with what to do about it.
+    /// Returns the users whose output files take more than a filling disk has free, each with what to do about it. For an array that
+    /// has filled the disk, the minimum does not count as free: its next tasks would only lose their files too.
     pub fn full_for(&self, data: &DataDir) -> Vec<(UserName, String)> {
         if !self.place.has_data || !self.is_filling() {
             return Vec::new();
@@ -150,13 +161,15 @@ impl Watch {
         let describe = |(user, jobs): (UserName, BTreeMap<_, _>)| {
             let mut jobs =
                 Vec::from_iter(jobs.into_iter().map(|(id, it)| (id, self.resource.of(it))));
-            let total = Some(jobs.iter().map(|it| it.1).sum()).filter(|it| *it > self.free())?;
+            let has_filled = jobs.iter().any(|it| self.filling_arrays.contains(&it.0));
+            let room = self.free().saturating_sub(if has_filled { self.minimum() } else { 0 });
+            let total = Some(jobs.iter().map(|it| it.1).sum()).filter(|it| *it > room)?;
             jobs.order_by_key(|it| std::cmp::Reverse(it.1));
             let largest = jobs.iter().take(MAX_NAMED_JOBS);
             let largest =
                 largest.map(|(id, size)| format!("job {id} has {}", self.resource.show(*size)));
             let text = format!(
-                "the output files of {user} take {}, more than is free on the disk ({}); fetch them with `drigs cp JOB: DIR`, and delete them with `drigs storage delete JOB`",
+                "the output files of {user} take {}, more than is free for jobs on the disk ({}); fetch them with `drigs cp JOB: DIR`, and delete them with `drigs storage delete JOB`",
                 self.resource.show(total),
                 Vec::from_iter(largest).join(", ")
             );
@@ -235,6 +248,9 @@ impl Watch {
     fn update_causes(&mut self, data: &DataDir, jobs: &[Job]) {
         let (outside, margin) = (self.outside(), self.minimum() / MARGIN_DIVISOR);
         self.causes.retain(|id, it| outside <= it.outside + margin && data.find(*id).is_some());
+        if !self.is_filling() {
+            self.filling_arrays.clear();
+        }
         if !self.is_low() {
             return;
         }
@@ -248,7 +264,30 @@ impl Watch {
             if total > least
                 && self.ledger.has_filled(attempt, |other| own.clone().any(|it| it == other))
             {
-                self.causes.entry(attempt).or_insert(Cause { outside, is_final: false });
+                self.causes.entry(attempt).or_insert(Cause {
+                    outside,
+                    is_final: false,
+                    is_current: true,
+                });
+            }
+        }
+        // The tasks of a job may each be too small to be blamed. They count together, unless another job is the cause.
+        for job in jobs {
+            let (attempt, id) = (job.launch.attempt, job.launch.attempt.task.job);
+            let running = jobs.iter().map(|it| it.launch.attempt);
+            let kept = kept.values().find_map(|it| it.get(&id)).map(|it| self.resource.of(*it));
+            let siblings = running.filter(|it| it.task.job == id && *it != attempt);
+            let others: u64 = siblings.map(|it| self.ledger.size(it)).chain(kept).sum();
+            if others > self.minimum() / 2
+                && self.ledger.is_adding(attempt)
+                && !self.causes.iter().any(|(other, it)| it.is_current && other.task.job != id)
+            {
+                self.causes.entry(attempt).or_insert(Cause {
+                    outside,
+                    is_final: false,
+                    is_current: true,
+                });
+                self.filling_arrays.insert(id);
             }
             if let Some(cause) = self.causes.get_mut(&attempt) {
                 cause.is_final |= job.ended_at.is_some();

@@ -17,6 +17,7 @@ pub struct Cleaner {
     /// The cluster's retention period, if its controllers have sent it.
     pub retention_period: Option<Millis>,
     sweeper: Option<JoinHandle<()>>,
+    pruner: Option<JoinHandle<()>>,
     pruned_at: Option<BootTime>,
     trimmer: Option<JoinHandle<()>>,
     /// When the worker first saw VRAM held by a process whose job is not running here. `None` while there is no such process.
@@ -42,16 +43,21 @@ impl Cleaner {
         let output_age = config.output_age.or(self.retention_period);
         let output_age = output_age.unwrap_or(Settings::default().retention).to_duration();
         let retention = config.retention;
-        let (data_dir, now) = (dir.clone(), BootTime::now());
-        let elapsed =
-            now.since(self.pruned_at.replace(now).unwrap_or(now)).min(PRUNE_INTERVAL).to_duration();
-        spawn_blocking(move || {
-            if let Err(error) =
-                attempt_dir::age_and_prune(&data_dir, &retention, output_age, elapsed)
-            {
-                warn!(%error, "cannot remove expired job output");
-            }
-        });
+        // The first pass measures every directory, which can take minutes.
+        if self.pruner.as_ref().is_none_or(JoinHandle::is_finished) {
+            let (data_dir, now) = (dir.clone(), BootTime::now());
+            let elapsed = now.since(self.pruned_at.replace(now).unwrap_or(now)).min(PRUNE_INTERVAL);
+            self.pruner = Some(spawn_blocking(move || {
+                if let Err(error) = attempt_dir::age_and_prune(
+                    &data_dir,
+                    &retention,
+                    output_age,
+                    elapsed.to_duration(),
+                ) {
+                    warn!(%error, "cannot remove expired job output");
+                }
+            }));
+        }
         // A job's last attempt may have been archived only after the list arrived.
         self.delete_jobs(dir, self.deleted_jobs.clone());
         self.sweep(dir, groups);
