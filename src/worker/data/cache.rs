@@ -79,8 +79,10 @@ impl Entry {
     /// Protects the entry from eviction until the returned file is closed.
     pub fn hold(&self) -> io::Result<File> {
         let parent = self.0.with_file_name("");
-        DirBuilder::new().recursive(true).mode(0o711).create(&parent)?;
-        allow_traversal(&parent)?;
+        if !parent.metadata().is_ok_and(|it| it.mode() & 0o777 == 0o711) {
+            DirBuilder::new().recursive(true).mode(0o711).create(&parent)?;
+            allow_traversal(&parent)?;
+        }
         let file = open(&self.sibling(LOCK))?;
         file.lock_shared()?;
         file.set_modified(SystemTime::now())?;

@@ -28,7 +28,9 @@ pub fn path(dir: &AttemptDir, needs_subdirectory: bool) -> PathBuf {
 }
 
 pub fn create_dir(dir: &AttemptDir, file: &Path, account: Option<&Account>) -> io::Result<()> {
-    let Some(parent) = file.parent().filter(|it| *it != dir.path()) else { return Ok(()) };
+    // A shim's `dir` is relative, and `file` is not.
+    let is_own = |it: &&Path| it.file_name() != dir.path().file_name();
+    let Some(parent) = file.parent().filter(is_own) else { return Ok(()) };
     create_owned_dir(parent, account)?;
     match account {
         // A container of root's job runs as the image's user. Others cannot enter the attempt's directory.

@@ -9,6 +9,7 @@ use std::{
         unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, lchown, symlink},
     },
     path::{Path, PathBuf},
+    sync::LazyLock,
 };
 
 use rustix::{
@@ -34,6 +35,9 @@ pub struct SharedMemory {
 }
 
 const SHM: &CStr = c"/dev/shm";
+/// The name of the worker's account.
+static OWN_NAME: LazyLock<Option<String>> =
+    LazyLock::new(|| Some(nix::unistd::User::from_uid(nix::unistd::geteuid()).ok()??.name));
 
 impl SharedMemory {
     /// Moves this process into the namespace, or out of it.
@@ -134,8 +138,7 @@ pub fn open_compile_caches(launch: &mut Launch) -> Option<File> {
     }
     // Inductor keeps its precompiled headers at its default path, whatever its variable says.
     let user = ["LOGNAME", "USER"].iter().find_map(|it| launch.env.get(*it).cloned());
-    let user =
-        user.or_else(|| Some(nix::unistd::User::from_uid(nix::unistd::geteuid()).ok()??.name));
+    let user = user.or_else(|| OWN_NAME.clone());
     if let (Some(_), Some(user)) = (&launch.scratch.tmp, user) {
         let name = user.replace(['\\', '/', ':', '*', '?', '"', '<', '>', '|'], "_");
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
