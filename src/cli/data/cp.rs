@@ -143,6 +143,9 @@ async fn copy_finished(
             let filter = StoredFilter { job, kind, task: None, attempt: None, node: None };
             StoredFiles::find(session.api, filter, session.consistency).await?
         }
+        None if !args.stored.checkpoint && has_only_snapshot(target, session).await => {
+            StoredArgs { checkpoint: true, ..args.stored }.find(target, session).await?
+        }
         _ => args.stored.find(target, session).await?,
     };
     if let Some(note) = super::artifacts::earlier_attempts(&stored, target, session).await {
@@ -183,15 +186,25 @@ async fn copy_finished(
     let destination = Destination::new(&args.destination, source, attempts.is_array)?;
     let (api, stored, node) = (session.api, reads_store.then_some(stored), args.stored.node);
     let output = stored_output(target, args, session).await?;
+    let is_stored = output.is_some();
     let finished =
         Finished { api, attempts, stored, output, path, node, used_worker: Arc::default() };
     let report = copy(finished.sources(), destination, &mut session.screen).await?;
-    if reads_store && finished.used_worker.load(Relaxed) {
+    if reads_store && !is_stored && finished.used_worker.load(Relaxed) {
         session.screen.note(format!(
             "drigs: job {target} has not stored these files, so they were copied from its directory on the worker, as it is now"
         ));
     }
     Ok(report)
+}
+
+/// Whether the job has completed on several nodes, and its snapshot stands for artifacts. Only that has what one node has renamed or
+/// deleted of the others' files.
+async fn has_only_snapshot(target: TargetRef, session: &Session<'_>) -> bool {
+    session.api.job(target.job(), session.consistency).await.is_ok_and(|it| {
+        let (remote, has_completed) = (it.spec.remote(), it.job.status == TaskState::Completed);
+        remote.resumable && remote.artifacts.is_empty() && it.spec.nodes() > 1 && has_completed
+    })
 }
 
 /// Returns the target's stored output files, if the copy may read them.

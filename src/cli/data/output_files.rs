@@ -95,6 +95,11 @@ pub async fn print_hint(target: TargetRef, session: &mut Session<'_>) {
         return;
     };
     kept.retain(|it| it.file_count > 0 && (it.expires_at.is_some() || it.is_stored));
+    if detail.spec.remote().resumable {
+        // Each attempt has the files of the one before.
+        let last = kept.iter().map(|it| (it.attempt.task, it.attempt.number)).into_map();
+        kept.retain(|it| last[&it.attempt.task] == it.attempt.number);
+    }
     let Some(until) = kept.iter().map(|it| it.expires_at).min() else { return };
     let (count, size) = kept
         .iter()

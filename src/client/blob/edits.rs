@@ -27,6 +27,8 @@ enum Version {
     File(blake3::Hash),
     Link(PathBuf),
     Directory,
+    /// Differs from every other.
+    Unknown,
 }
 
 /// The files and links of an upload.
@@ -45,6 +47,8 @@ pub struct Layer {
     places: Vec<(PathBuf, PathBuf)>,
     /// What the job has deleted, and the links that the tree lacks.
     others: BTreeMap<PathBuf, Option<Version>>,
+    /// For each file and directory of the tree, whether an earlier attempt wrote it. If that is not known, it may have.
+    inherited: Vec<bool>,
 }
 
 impl Versions {
@@ -95,6 +99,26 @@ impl Edits {
         self.0.keys().cloned().into_set()
     }
 
+    /// Adds files that are new, and whose contents do not matter.
+    pub fn add(&mut self, paths: impl IntoIterator<Item = PathBuf>) {
+        self.0.extend(paths.into_iter().map(|it| (it, [None, Some(Version::Unknown)])));
+    }
+
+    /// Returns the edits that equal what `layers` have, such as a checkpoint that the user has fetched. They remain output files.
+    ///
+    /// # Errors
+    /// A tree cannot be read.
+    pub async fn shared_with(&self, layers: &[Layer]) -> Result<BTreeSet<PathBuf>> {
+        let mut found = BTreeMap::new();
+        for layer in layers.iter().filter(|_| !self.0.is_empty()) {
+            for (path, (left, _)) in layer.versions(&|it| self.0.contains_key(it)).await? {
+                let is_equal = left.is_some() && left == self.0[&path][1];
+                *found.entry(path).or_insert(true) &= is_equal;
+            }
+        }
+        Ok(found.into_iter().filter(|it| it.1).map(|it| it.0).collect())
+    }
+
     /// Checks that no edit conflicts with `layers`, which the job `original` has left.
     ///
     /// # Errors
@@ -102,8 +126,12 @@ impl Edits {
     pub async fn check(&self, layers: &[Layer], original: impl std::fmt::Display) -> Result<()> {
         let mut conflicts = BTreeSet::new();
         for layer in layers.iter().filter(|_| !self.0.is_empty()) {
-            for (path, left) in layer.versions(&|it| self.0.contains_key(it)).await? {
-                if !self.0[&path].contains(&left) {
+            for (path, (left, is_inherited)) in
+                layer.versions(&|it| self.0.contains_key(it)).await?
+            {
+                // The user may only have removed a fetched copy of a file that an earlier job wrote.
+                let loses_output = is_inherited && self.0[&path][1].is_none();
+                if loses_output || !self.0[&path].contains(&left) {
                     conflicts.insert(path);
                 }
             }
@@ -113,7 +141,7 @@ impl Edits {
         let more =
             conflicts.len().checked_sub(MAX_NAMED + 1).map(|it| format!(" and {} more", it + 1));
         Err(Error::Refused(format!(
-            "both job {original} and your upload have changed {}{}. To keep yours, add --prefer-upload; to keep the job's, undo your change, or fetch its version with `drigs cp {original}:{} DEST`",
+            "both job {original} and your new files have changed {}{}. To keep yours, add --prefer-upload; to keep the job's, undo your change, or fetch its version with `drigs cp {original}:{} DEST`",
             Vec::from_iter(names).join(", "),
             more.unwrap_or_default(),
             first.display()
@@ -127,7 +155,13 @@ impl Layer {
         let deleted = manifest.iter().flat_map(|it| it.origin.deleted_paths()).map(|it| (it, None));
         let links = manifest.iter().flat_map(|it| &it.links);
         let links = links.map(|(path, to)| (path.into(), Some(Version::Link(to.into()))));
-        Layer { tree, places: vec![Default::default()], others: deleted.chain(links).into_map() }
+        let inherited = manifest.iter().flat_map(|it| &it.attributes).map(|it| it.2).collect();
+        Layer {
+            tree,
+            places: vec![Default::default()],
+            others: deleted.chain(links).into_map(),
+            inherited,
+        }
     }
 
     /// Reads a tree of the snapshot with which the task `index` of `spec` starts.
@@ -143,19 +177,22 @@ impl Layer {
         let others = origin.iter().flat_map(Origin::deleted_paths).map(|it| (it, None)).into_map();
         let mut places = vec![(PathBuf::new(), PathBuf::from(SNAPSHOT_ARTIFACTS))];
         places.extend(synced_dir(spec, index).map(|it| (it, PathBuf::new())));
-        Ok(Layer { tree, places, others })
+        Ok(Layer { tree, places, others, inherited: Vec::new() })
     }
 
-    /// Returns what the layer puts at the `wanted` paths of the working directory. `None` is a deletion.
+    /// Returns what the layer puts at the `wanted` paths of the working directory. `None` is a deletion. The flag is that of
+    /// [`Self::inherited`].
     async fn versions(
         &self,
         wanted: &(dyn Fn(&Path) -> bool + Sync),
-    ) -> Result<BTreeMap<PathBuf, Option<Version>>> {
+    ) -> Result<BTreeMap<PathBuf, (Option<Version>, bool)>> {
         let others = self.others.iter().filter(|it| wanted(it.0));
-        let mut found = others.map(|(path, it)| (path.clone(), it.clone())).into_map();
-        let mut entries = self.tree.entries();
+        let mut found = others.map(|(path, it)| (path.clone(), (it.clone(), false))).into_map();
+        let (mut entries, mut inherited) = (self.tree.entries(), self.inherited.iter());
         while let Some(listed) = entries.try_next().await? {
             let Entry { path, kind } = listed.entry;
+            let is_inherited =
+                !matches!(kind, Kind::Symlink { .. }) && *inherited.next().unwrap_or(&true);
             let placed =
                 |(dir, place): &(PathBuf, PathBuf)| Some(dir.join(path.strip_prefix(place).ok()?));
             let Some(path) = self.places.iter().find_map(placed).filter(|it| wanted(it)) else {
@@ -173,7 +210,7 @@ impl Layer {
                     Version::File(hasher.finalize())
                 }
             };
-            found.insert(path, Some(version));
+            found.insert(path, (Some(version), is_inherited));
         }
         Ok(found)
     }

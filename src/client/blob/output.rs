@@ -29,6 +29,11 @@ pub struct Manifest {
     pub links: Vec<(OsString, OsString)>,
     /// The paths that the attempt's snapshots cover. A snapshot leaves out unfinished saves, so it takes precedence there.
     pub synced: Vec<OsString>,
+    /// Each further name of a file, with its first.
+    pub hard_links: Vec<(OsString, OsString)>,
+    pub node: u32,
+    /// The files and links that this node keeps for a node that the attempt lacks, each with the number of that node.
+    pub writers: Vec<(OsString, u32)>,
 }
 
 /// The time of the last modification, the permissions, and whether the attempt was given the file by a restore and left it as it was.
@@ -47,6 +52,8 @@ pub struct Origin {
     pub edited: Vec<(OsString, SystemTime)>,
     /// The given files and directories that the attempt has deleted, parents first.
     pub deleted: Vec<OsString>,
+    /// The job's `--input` arguments.
+    pub inputs: Vec<String>,
 }
 
 impl Manifest {
@@ -106,7 +113,7 @@ mod tests {
         let time = r#"{"secs_since_epoch":5,"nanos_since_epoch":6}"#;
         let name = r#"{"Unix":[97]}"#;
         let golden = format!(
-            r#"{{"origin":{{"path":"/w","uploaded_at":{time},"edited":[[{name},{time}]],"deleted":[{name}]}},"paths":["out"],"attributes":[[{time},420,true]],"links":[[{name},{name}]],"synced":[{name}]}}"#
+            r#"{{"origin":{{"path":"/w","uploaded_at":{time},"edited":[[{name},{time}]],"deleted":[{name}],"inputs":["1"]}},"paths":["out"],"attributes":[[{time},420,true]],"links":[[{name},{name}]],"synced":[{name}],"hard_links":[[{name},{name}]],"node":1,"writers":[[{name},2]]}}"#
         );
         let manifest: Manifest = serde_json::from_str(&golden).unwrap();
         assert_eq!(serde_json::to_string(&manifest).unwrap(), golden);

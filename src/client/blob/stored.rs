@@ -214,7 +214,7 @@ impl StoredFiles {
             ),
             BlobKind::Artifacts | BlobKind::Log | BlobKind::Output => (
                 "artifacts",
-                "a job submitted with --artifacts PATH uploads the files at PATH when it ends",
+                "a job submitted with --artifacts PATH uploads the files at PATH when it ends, and `drigs update JOB --artifacts PATH` does so afterwards",
             ),
         };
         Err(Error::NotFound(format!(

@@ -255,10 +255,15 @@ impl Checkpoints {
             ));
         }
         let unsaved = self.tasks.without(&self.saved);
-        if !unsaved.is_empty() && self.output.is_none() {
+        if !unsaved.is_empty() && !is_resumable {
             let which = task.map_or(format!(" in the tasks {unsaved}"), |_| String::new());
+            let restored = if self.output.is_some() {
+                "the other output files"
+            } else {
+                "artifacts and results"
+            };
             warnings.push(format!(
-                "job {source} saved nothing in $DRIGS_CHECKPOINT_DIR{which}; only artifacts and results are restored, so training may start from the beginning"
+                "job {source} saved nothing in $DRIGS_CHECKPOINT_DIR{which}; only {restored} are restored, so training may start from the beginning"
             ));
         }
         Ok(warnings)

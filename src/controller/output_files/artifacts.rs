@@ -1,17 +1,16 @@
 //! Adds paths to the artifacts of a task after its attempt has ended.
 
-use std::{collections::BTreeSet, ops::Range, path::Path, sync::Arc};
-
-use futures::TryStreamExt as _;
+use std::{path::Path, sync::Arc};
 
 use super::keeper::{Keeper, Obstacle, last_attempt};
+use super::trees::combine;
 use crate::history::runs::Run;
 use drigs_client::api::{
     blob::ChunkStore,
     output_files::{Uploaded, WorkerRequest},
 };
-use drigs_client::blob::{self, Progress, Sink, Tree, output::Manifest};
-use drigs_core::model::{BlobHash, BlobKey, BlobKind, TaskId, UserName};
+use drigs_client::blob::{self, Tree, output::Manifest};
+use drigs_core::model::{BlobKey, BlobKind, TaskId, UserName};
 
 /// What the artifacts of a task lack.
 #[derive(Default)]
@@ -106,29 +105,4 @@ async fn from_store(
     };
     let root = combine(store, &[tree], &is_named).await?;
     Ok(Some(Uploaded { root, missing, notes: Vec::new() }))
-}
-
-/// Stores a tree with the `wanted` entries of `trees`. Of several with the same path, the first wins. Reads almost no contents.
-async fn combine(
-    store: &Arc<dyn ChunkStore>,
-    trees: &[Tree],
-    wanted: &(dyn Fn(&Path) -> bool + Sync),
-) -> blob::Result<BlobHash> {
-    let (mut seen, mut kept, mut chunks) = (BTreeSet::new(), Vec::new(), Vec::new());
-    for tree in trees {
-        let (mut entries, mut ranges) = (tree.entries(), Vec::<Range<u64>>::new());
-        while let Some(listed) = entries.try_next().await? {
-            let (entry, offset) = (listed.entry, listed.offset);
-            if wanted(&entry.path) && seen.insert(entry.path.clone()) {
-                let start = ranges.pop_if(|last| last.end == offset).map_or(offset, |it| it.start);
-                ranges.push(start..offset + entry.size());
-                kept.push(entry);
-            }
-        }
-        for range in ranges {
-            chunks.extend(tree.reuse(range).await?);
-        }
-    }
-    let fill = move |sink: &mut dyn Sink| sink.add_stored(&Vec::from_iter(&kept), &chunks);
-    Ok(blob::upload(store, &Progress::default(), fill).await?.0.root)
 }

@@ -6,6 +6,7 @@ mod keeper;
 mod listing;
 mod requests;
 mod sources;
+mod trees;
 mod waiting;
 
 use std::{

@@ -1,9 +1,16 @@
 //! Checks and stores the output files that other jobs and datasets read.
 
+use std::path::Path;
+
 use super::keeper::{self, Keeper, Obstacle, last_attempt};
-use crate::{calls::replica::invalid, history::runs, raft::Raft};
-use drigs_client::api::ApiError;
-use drigs_core::model::{BlobKind, Input, Job, JobId, JobSpec, TaskId, UserName};
+use super::trees::combine;
+use crate::{
+    calls::replica::invalid,
+    history::runs::{self, Run},
+    raft::Raft,
+};
+use drigs_client::{api::ApiError, blob::Tree};
+use drigs_core::model::{BlobKey, BlobKind, Input, Job, JobId, JobSpec, TaskId, UserName};
 use drigs_core::state::Rejection;
 
 /// Checks what the state machine cannot check about the jobs from which `spec` gets files, because they may have left memory.
@@ -81,8 +88,27 @@ async fn store_task(
         return Err(Obstacle::Temporary(format!("task {task} has not ended")));
     }
     let runs = keeper.runs(task).await?;
-    for run in last_attempt(&runs) {
-        keeper.store(run, &job.user, paths).await?;
+    let nodes = last_attempt(&runs);
+    for run in nodes {
+        match job.spec.remote().resumable && nodes.len() > 1 {
+            true => store_snapshot(keeper, run, &job.user).await?,
+            false => _ = keeper.store(run, &job.user, paths).await?,
+        }
     }
     Ok(!runs.is_empty())
+}
+
+/// Takes the output files of a node from the task's snapshot, because its disk does not show what the other nodes have renamed or deleted.
+async fn store_snapshot(keeper: &Keeper, run: &Run, owner: &UserName) -> Result<(), Obstacle> {
+    let shares = keeper.replica.raft.read(|state| {
+        let all = state.task_blobs(run.attempt.task, BlobKind::Checkpoint);
+        Vec::from_iter(all.filter(|it| it.0.node == run.node).map(|it| it.1.tree.root))
+    });
+    let (store, mut trees) = (keeper.storage.writer(owner.clone())?, Vec::new());
+    if let Some(root) = shares.last() {
+        trees.push(Tree::open(&store, *root).await?);
+    }
+    let is_own = |path: &Path| !path.as_os_str().as_encoded_bytes().starts_with(b".drigs-");
+    let key = BlobKey::new(BlobKind::Output, run.attempt, run.node);
+    Ok(keeper.storage.attach(key, combine(&store, &trees, &is_own).await?, true).await?)
 }

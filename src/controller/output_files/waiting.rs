@@ -86,8 +86,13 @@ pub async fn serve(keeper: Arc<Keeper>, id: JobId) {
                     .await;
             }
             Err(obstacle) => {
-                let reason =
+                let mut reason =
                     format!("cannot use the output files of job {source}: {}", obstacle.cause());
+                if matches!(obstacle, Obstacle::Gone(_))
+                    && job.spec.remote().resume.is_some_and(|it| it.job == source)
+                {
+                    reason += "; to start again, leave out --resume";
+                }
                 let _ = propose(BlobChange::Refuse { job: id, reason }).await;
             }
         }

@@ -241,7 +241,9 @@ impl Indexes {
         }
         if job.awaited_output().is_some() {
             toggle(&mut self.awaiting_output, id, add);
-            remote.resume.inspect(|it| toggle_in(&mut self.consumers, it.job, id, add));
+            // A job that has copied snapshots can do without the original's data.
+            let resume = remote.resume.filter(|_| !remote.checkpoint_sync);
+            resume.inspect(|it| toggle_in(&mut self.consumers, it.job, id, add));
         }
         if let Some(service) = &remote.service {
             toggle_in(&mut self.services, service.name.clone(), id, add);

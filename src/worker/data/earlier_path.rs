@@ -46,14 +46,15 @@ pub fn prepare(path: &Path) -> io::Result<()> {
 pub fn mount(dir: &AttemptDir, path: &Path) -> io::Result<()> {
     let attempts = attempts_dir(path).ok_or(io::ErrorKind::InvalidInput)?;
     sys::unshare_mounts()?;
-    let own = File::open(dir.path())?;
+    let own_path = dir.path().canonicalize()?;
+    let own = File::open(&own_path)?;
     let source = PathBuf::from(format!("/proc/self/fd/{}", own.as_raw_fd()));
     sys::mount_tmpfs(&CString::new(attempts.as_os_str().as_encoded_bytes())?, 4096)?;
     fs::create_dir_all(path)?;
     path.ancestors().take(3).try_for_each(allow_traversal)?;
-    if dir.path().starts_with(attempts) {
-        fs::create_dir_all(dir.path())?;
-        sys::bind(&source, dir.path())?;
+    if own_path.starts_with(attempts) {
+        fs::create_dir_all(&own_path)?;
+        sys::bind(&source, &own_path)?;
     }
     sys::bind(&source.join(FILES), path)
 }

@@ -42,7 +42,9 @@ impl State {
 
     /// Returns the checkpoints with the index of their new task and their node. It stops after one more than the limit.
     fn resumed_checkpoints(&self, spec: &JobSpec) -> Vec<(u32, u32, BlobRef)> {
-        let resume = spec.remote().resume.filter(|_| spec.remote().checkpoint_sync);
+        let remote = spec.remote();
+        let resume =
+            remote.resume.filter(|_| remote.checkpoint_sync || remote.resume_output.is_none());
         let Some(Resume { job, task }) = resume else { return Vec::new() };
         let (indices, mut found) = (spec.indices(), Vec::new());
         for (key, blob) in self.blobs_of(job, Some(BlobKind::Checkpoint)) {

@@ -7,9 +7,14 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use futures::TryStreamExt as _;
+
 use super::{
     checkpoint,
-    output::restore::{self, Stored},
+    output::{
+        restore::{self, Stored},
+        shares::Shares,
+    },
     plan::{Directories, Plan},
     user::{self, io_error},
 };
@@ -17,12 +22,12 @@ use crate::agent::driver::path_text;
 use crate::data::{attempt_dir::given, earlier_path};
 use drigs_client::api::blob::ChunkStore;
 use drigs_client::blob::{
-    self, Limits, Tree,
+    self, Entry, Kind, Limits, Tree,
     edits::{Edits, Layer, Versions},
     output::{Manifest, Origin},
 };
 use drigs_client::spawn_blocking;
-use drigs_core::model::{Assignment, Collect as _, Downloads};
+use drigs_core::model::{Assignment, Collect as _, Downloads, InputTree, JobSpec};
 
 #[derive(Default)]
 pub struct Continuation {
@@ -30,7 +35,7 @@ pub struct Continuation {
     /// The origins in the snapshot of a [resumable](Plan::is_resumable) job.
     snapshot_origins: Vec<Origin>,
     has_snapshot: bool,
-    /// The paths at which the new upload differs from that of the resumed job.
+    /// The paths at which the new upload and inputs differ from those of the resumed job.
     edits: BTreeSet<PathBuf>,
     /// Whether the snapshot is that of the resumed job, and so is older than the edits.
     has_copied_snapshot: bool,
@@ -63,43 +68,30 @@ impl Continuation {
                 .extend(checkpoint::origin_of(&Tree::open(store, snapshot.root).await?).await?);
         }
         let has_old_files = has_copied_snapshot || !found.outputs.is_empty();
-        let is_same_upload = stored.original_files == remote.files && spec.files.is_none();
         let Some((resume, choices)) =
-            remote.resume.zip(remote.resume_output).filter(|_| has_old_files && !is_same_upload)
+            remote.resume.zip(remote.resume_output).filter(|_| has_old_files)
         else {
             return Ok(found);
         };
-        // Without the original upload, every file counts as new. That can only add conflicts.
-        let mut versions = [Versions::default(), Versions::default()];
-        for (versions, tree) in versions.iter_mut().zip([stored.original_files, remote.files]) {
-            if let Some(tree) = tree {
-                *versions = Versions::of(&Tree::open(store, tree.root).await?).await?;
+        let mut edits = upload_edits(store, spec, stored).await?;
+        if let Some(origin) = found.origin() {
+            let new = remote.inputs.iter().filter(|it| !origin.inputs.contains(&it.to_string()));
+            let jobs = new.map(|it| it.job).into_set();
+            for input in stored.inputs.iter().filter(|it| jobs.contains(&it.job)) {
+                edits.add(input_files(store, input).await?);
             }
         }
-        let [original, mut new] = versions;
-        if let Some(packed) = spec.files.as_ref().and_then(|it| it.packed.clone()) {
-            let read = move || {
-                let mut archive =
-                    zstd::Decoder::new(&packed[..]).map_err(io_error("decompress", "--files"))?;
-                blob::read_tar(&mut archive, Limits::default(), &mut new).map(|()| new)
-            };
-            new = blob::on_thread(read).await?;
+        let mut layers = Vec::from_iter(
+            found.outputs.iter().map(|it| Layer::of_output(it.tree.clone(), it.manifest.as_ref())),
+        );
+        for snapshot in stored.checkpoints.iter().filter(|_| has_copied_snapshot) {
+            let tree = Tree::open(store, snapshot.root).await?;
+            layers.push(Layer::of_snapshot(tree, spec, assignment.attempt.task.index).await?);
         }
-        let edits = Edits::between(original, new);
         if !choices.prefers_upload {
-            let mut layers = Vec::from_iter(
-                found
-                    .outputs
-                    .iter()
-                    .map(|it| Layer::of_output(it.tree.clone(), it.manifest.as_ref())),
-            );
-            for snapshot in stored.checkpoints.iter().filter(|_| has_copied_snapshot) {
-                let tree = Tree::open(store, snapshot.root).await?;
-                layers.push(Layer::of_snapshot(tree, spec, assignment.attempt.task.index).await?);
-            }
             edits.check(&layers, resume).await?;
         }
-        Ok(Continuation { edits: edits.paths(), ..found })
+        Ok(Continuation { edits: &edits.paths() - &edits.shared_with(&layers).await?, ..found })
     }
 
     /// Arranges that the job sees its directory at the earlier path. Returns a notice for the job's output if that is impossible.
@@ -140,9 +132,14 @@ impl Continuation {
         None
     }
 
-    /// Gives the uploaded files in the attempt's directory `draft` the times that they would have by hand: only the edits are newer
+    /// Gives the upload and the inputs in the attempt's directory `draft` the times that they would have by hand: only the edits are newer
     /// than the output files. Records the new origin there. `seen` is the path of the working directory. Blocks.
-    pub fn date_upload(&self, draft: &Path, seen: &Path) -> std::io::Result<()> {
+    pub fn date_upload(
+        &self,
+        draft: &Path,
+        seen: &Path,
+        inputs: Vec<String>,
+    ) -> std::io::Result<()> {
         let Some(Origin { uploaded_at, edited, .. }) = self.origin() else { return Ok(()) };
         // The clock of the other machine may be ahead.
         let times = self
@@ -162,6 +159,7 @@ impl Continuation {
             uploaded_at: Some(uploaded_at),
             edited,
             deleted: Vec::new(),
+            inputs,
         };
         super::output::origin::write(draft, &origin)
     }
@@ -177,7 +175,7 @@ impl Continuation {
     }
 
     /// Repeats the earlier attempt's deletions, and writes its output files. A snapshot is restored afterwards.
-    pub async fn restore(&self, enter: checkpoint::Enter) -> blob::Result<()> {
+    pub async fn restore(&self, enter: checkpoint::Enter, plan: &Plan) -> blob::Result<Shares> {
         let mut deleted = restore::deleted(&self.outputs);
         deleted.extend(self.snapshot_origins.iter().flat_map(Origin::deleted_paths));
         deleted.retain(|it| !self.edits.contains(it));
@@ -186,13 +184,14 @@ impl Continuation {
             blob::on_thread(move || restore::delete(&enter()?, &deleted)).await?;
         }
         if self.outputs.is_empty() {
-            return Ok(());
+            return Ok(Shares::default());
         }
         let manifests =
             self.outputs.iter().flat_map(|it| &it.manifest).filter(|_| self.has_snapshot);
         let synced = manifests.flat_map(|it| &it.synced).map(PathBuf::from);
-        restore::restore(&self.outputs, &self.edits.iter().cloned().chain(synced).into_set(), enter)
-            .await
+        let skipped = self.edits.iter().cloned().chain(synced).into_set();
+        let writers = restore::restore(&self.outputs, &skipped, enter).await?;
+        Ok(Shares::new(writers, plan.node, plan.nodes))
     }
 
     /// Returns the paths below `dir` of the working directory that the snapshot must leave alone, relative to `dir`.
@@ -211,4 +210,49 @@ impl Continuation {
             .first()
             .or_else(|| self.outputs.iter().find_map(|it| Some(&it.manifest.as_ref()?.origin)))
     }
+}
+
+/// Compares the job's upload with that of the job which it resumes.
+async fn upload_edits(
+    store: &Arc<dyn ChunkStore>,
+    spec: &JobSpec,
+    stored: &Downloads,
+) -> blob::Result<Edits> {
+    let trees = [stored.original_files, spec.remote().files];
+    if trees[0] == trees[1] && spec.files.is_none() {
+        return Ok(Edits::default());
+    }
+    // Without the original upload, every file counts as new. That can only add conflicts.
+    let mut versions = [Versions::default(), Versions::default()];
+    for (versions, tree) in versions.iter_mut().zip(trees) {
+        if let Some(tree) = tree {
+            *versions = Versions::of(&Tree::open(store, tree.root).await?).await?;
+        }
+    }
+    let [original, mut new] = versions;
+    if let Some(packed) = spec.files.as_ref().and_then(|it| it.packed.clone()) {
+        let read = move || {
+            let mut archive =
+                zstd::Decoder::new(&packed[..]).map_err(io_error("decompress", "--files"))?;
+            blob::read_tar(&mut archive, Limits::default(), &mut new).map(|()| new)
+        };
+        new = blob::on_thread(read).await?;
+    }
+    Ok(Edits::between(original, new))
+}
+
+/// Returns the paths of an input's files and links in the working directory.
+async fn input_files(store: &Arc<dyn ChunkStore>, input: &InputTree) -> blob::Result<Vec<PathBuf>> {
+    let part = blob::relative_path(input.path.as_deref().unwrap_or(".").as_ref())?;
+    let (dir, mut paths) = (blob::relative_path(input.directory.as_ref())?, Vec::new());
+    let mut entries = Tree::open(store, input.tree.root).await?.entries();
+    while let Some(Entry { path, kind }) = entries.try_next().await?.map(|it| it.entry) {
+        if kind != Kind::Directory
+            && path.starts_with(&part)
+            && path != Path::new(blob::OUTPUT_MANIFEST)
+        {
+            paths.push(dir.join(path));
+        }
+    }
+    Ok(paths)
 }

@@ -250,22 +250,23 @@ impl Download {
             let extracted = Box::pin(self.fetch_files(files, &draft, owner));
             extracted.await.context("cannot download the job's files")?;
         }
-        if continuation.keeps_times() {
-            let (continuation, draft) = (continuation.clone(), draft.clone());
-            let seen = directories
-                .earlier_path
-                .as_ref()
-                .map_or_else(|| draft.target.files(), PathBuf::from);
-            spawn_blocking(move || continuation.date_upload(&draft.path, &seen))
-                .await?
-                .with_context(unwritable)?;
-        }
         let (mut ownership, snapshots) = (Ownership::default(), stored.checkpoints);
         for nodes in stored
             .inputs
             .chunk_by(|a, b| (a.job, &a.path, &a.directory) == (b.job, &b.path, &b.directory))
         {
             fetch_input(nodes, &plan, &draft, &self.store(owner)).await?;
+        }
+        if continuation.keeps_times() {
+            let (continuation, draft, inputs) =
+                (continuation.clone(), draft.clone(), plan.inputs.clone());
+            let seen = directories
+                .earlier_path
+                .as_ref()
+                .map_or_else(|| draft.target.files(), PathBuf::from);
+            spawn_blocking(move || continuation.date_upload(&draft.path, &seen, inputs))
+                .await?
+                .with_context(unwritable)?;
         }
         let dataset_locks = self.fetch_datasets(&draft).await?;
         // What earlier attempts have left is restored afterwards, because it counts as output.
@@ -277,8 +278,8 @@ impl Download {
             blob::on_thread(move || own.shortfall.ensure_space(&own.enter_files()?, size)).await?;
         }
         let own = draft.clone();
-        let restored = continuation.restore(Arc::new(move || own.enter_files()));
-        Box::pin(restored)
+        let restored = continuation.restore(Arc::new(move || own.enter_files()), &plan);
+        let shares = Box::pin(restored)
             .await
             .context("cannot restore the output files of the earlier attempt")?;
         if let Some(path) = plan.checkpoint_dir.clone() {
@@ -323,9 +324,11 @@ impl Download {
         }
         if directories.is_private && (continuation.has_files() || !snapshots.is_empty()) {
             let own = draft.clone();
-            given_at = spawn_blocking(move || given::record_restored(&own.path))
-                .await?
-                .with_context(unwritable)?;
+            let record = move || {
+                shares.write(&own.path)?;
+                given::record_restored(&own.path, &shares.foreign())
+            };
+            given_at = spawn_blocking(record).await?.with_context(unwritable)?;
         }
         if plan.is_coordinated && plan.has_results() {
             Box::pin(record_given(ownership, &plan, &draft)).await.with_context(unwritable)?;

@@ -6,6 +6,7 @@ use tokio_util::io::SyncIoBridge;
 
 use super::{
     checkpoint::LiveCopy,
+    output::shares::Shares,
     plan::Plan,
     user::{self, WorkingDir, io_error},
 };
@@ -51,14 +52,22 @@ impl Location {
     pub async fn serve(mut self, path: String, stream: Duplex) -> Result<(), ApiError> {
         let mut writer = std::io::BufWriter::with_capacity(FRAME_BYTES, SyncIoBridge::new(stream));
         let send = move || {
+            let foreign = Shares::unchanged_foreign(&self.dir);
             let (gang, top) = (self.gang.take(), self.enter()?);
-            let omissions = gang.map(|it| it.omissions(&top, Path::new(&path))).transpose()?;
-            let sent = blob::serve_files(
-                top.root(),
-                Path::new(&path),
-                omissions.unwrap_or_default(),
-                &mut writer,
-            );
+            let mut omissions = gang.map(|it| it.omissions(&top)).transpose()?.unwrap_or_default();
+            omissions.files.extend(foreign);
+            if !omissions.files.is_empty() {
+                // The copy names them by the requested path, which may lead through links.
+                let (real, named) = (
+                    top.root().resolve(path.as_ref()).ok().flatten(),
+                    blob::relative_path(path.as_ref())?,
+                );
+                let rename = |it: &PathBuf| {
+                    Some(named.iter().chain(it.strip_prefix(real.as_ref()?).ok()?).collect())
+                };
+                omissions.files = omissions.files.iter().filter_map(rename).collect();
+            }
+            let sent = blob::serve_files(top.root(), Path::new(&path), omissions, &mut writer);
             sent.and_then(|()| std::io::Write::flush(&mut writer)).map_err(io_error("send", &path))
         };
         Ok(blob::on_thread(send).await?)

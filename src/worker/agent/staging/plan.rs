@@ -50,6 +50,9 @@ pub struct Plan {
     /// Whether `checkpoint_dir` is the whole working directory, of which snapshots have the output files.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_resumable: bool,
+    /// The job's `--input` arguments.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub inputs: Vec<String>,
 }
 
 /// The directories of an attempt as the job sees them.
@@ -154,6 +157,7 @@ impl Plan {
             nodes: *nodes,
             is_coordinated: assignment.is_coordinated,
             is_resumable: remote.resumable,
+            inputs: remote.inputs.iter().map(ToString::to_string).collect(),
         };
         let mut directories = Directories { is_private, ..Directories::default() };
         if remote.resumable {

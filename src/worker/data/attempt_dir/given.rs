@@ -77,18 +77,19 @@ pub struct Found<'a> {
 /// file system is past that time, a write could go unnoticed.
 pub fn record(dir: &Path) -> io::Result<Duration> {
     let mut given = GivenFiles::default();
-    given.add_new(dir, 0);
+    given.add_new(dir, &|_| 0);
     if !given.entries.is_empty() {
         create_private(&dir.join(RECORD))?.write_all(&given.encode())?;
     }
     Ok(given.given_at)
 }
 
-/// Records what has changed since [`record`] as restored. Returns the Unix time of the last such change.
-pub fn record_restored(dir: &Path) -> io::Result<Duration> {
+/// Records what has changed since [`record`] as restored, except that the `foreign` paths count as given. Returns the Unix time of the
+/// last such change.
+pub fn record_restored(dir: &Path, foreign: &BTreeSet<PathBuf>) -> io::Result<Duration> {
     let mut given = GivenFiles::read(&AttemptDir::at(dir.to_owned()));
     let given_at = given.given_at;
-    given.add_new(dir, RESTORED);
+    given.add_new(dir, &|path| if foreign.contains(path) { 0 } else { RESTORED });
     let restored_at = std::mem::replace(&mut given.given_at, given_at);
     let _ = fs::remove_file(dir.join(RECORD));
     create_private(&dir.join(RECORD))?.write_all(&given.encode()).map(|()| restored_at)
@@ -206,14 +207,14 @@ impl GivenFiles {
     }
 
     /// Adds what the record lacks of the working directory of `dir`.
-    fn add_new(&mut self, dir: &Path, flags: u8) {
+    fn add_new(&mut self, dir: &Path, flags: &dyn Fn(&Path) -> u8) {
         walk(&dir.join(FILES), &BTreeSet::new(), &mut |it| {
             if let Some(path) = it.path
                 && let identity = it.identity(path)
                 && !self.identities.contains_key(&identity)
             {
                 self.given_at = self.given_at.max(it.changed_at());
-                let flags = flags | if it.kind.is_dir() { DIRECTORY } else { 0 };
+                let flags = flags(path) | if it.kind.is_dir() { DIRECTORY } else { 0 };
                 self.entries.push(Entry { flags, identity, path: path.to_owned() });
             }
             Next::Enter

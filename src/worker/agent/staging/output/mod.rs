@@ -4,5 +4,6 @@ pub mod origin;
 pub mod restore;
 mod send;
 mod service;
+pub mod shares;
 
 pub use self::service::{Handover, OutputService};

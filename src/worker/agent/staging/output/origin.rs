@@ -22,6 +22,7 @@ pub fn read(dir: &AttemptDir, plan: &Plan, given: &GivenFiles) -> Origin {
     dir.read_record(FILE).unwrap_or_else(|| Origin {
         path: plan.working_dir.as_deref().map(path_text).unwrap_or_default(),
         uploaded_at: (!given.given_at.is_zero()).then(|| SystemTime::UNIX_EPOCH + given.given_at),
+        inputs: plan.inputs.clone(),
         ..Origin::default()
     })
 }

@@ -25,8 +25,8 @@ pub struct Stored {
     pub manifest: Option<Manifest>,
 }
 
-/// Which node's version each path gets.
-struct Choice(BTreeMap<PathBuf, (usize, Option<Attributes>)>);
+/// Which node's version each path gets, and which paths are directories.
+struct Choice(BTreeMap<PathBuf, (usize, Option<Attributes>)>, BTreeSet<PathBuf>);
 
 /// Passes on the entries that are chosen of one node.
 struct Filter<'a> {
@@ -62,11 +62,12 @@ pub fn delete(dir: &Dir, paths: &BTreeSet<PathBuf>) -> blob::Result<()> {
 
 /// Restores `nodes` as if they had shared a directory, except for what is at or below `skipped`. What a node has written wins over
 /// what another had only been given, and otherwise the first of `nodes` wins. `enter` opens the directory as the job's user.
+/// Returns the node that wrote each file and link, as far as manifests say.
 pub async fn restore(
     nodes: &[Stored],
     skipped: &BTreeSet<PathBuf>,
     enter: Arc<dyn Fn() -> blob::Result<Dir> + Send + Sync>,
-) -> blob::Result<()> {
+) -> blob::Result<BTreeMap<PathBuf, u32>> {
     let choice = Arc::new(Choice::new(nodes, skipped).await?);
     for (node, Stored { tree, manifest }) in nodes.iter().enumerate() {
         let (choice, enter, passes_links) = (choice.clone(), enter.clone(), manifest.is_none());
@@ -82,14 +83,29 @@ pub async fn restore(
         };
         tree.download(Path::new(""), write).await?;
     }
-    let links = nodes.iter().rev().flat_map(|it| &it.manifest).flat_map(|it| &it.links);
-    let links = links.map(|(path, to)| (PathBuf::from(path), PathBuf::from(to)));
-    let links = BTreeMap::from_iter(
-        links.filter(|it| !is_below(&it.0, skipped) && !choice.0.contains_key(&it.0)),
-    );
+    let mut links = BTreeMap::new();
+    for (node, stored) in nodes.iter().enumerate().rev() {
+        let all = stored.manifest.iter().flat_map(|it| &it.links);
+        links.extend(all.map(|(path, to)| (PathBuf::from(path), (node, PathBuf::from(to)))));
+    }
+    links.retain(|path, _| !is_below(path, skipped) && !choice.0.contains_key(path));
+    let files =
+        choice.0.iter().filter(|it| !choice.1.contains(it.0)).map(|(path, it)| (path, it.0));
+    let writers = writers(nodes, files.chain(links.iter().map(|(path, it)| (path, it.0))));
+    let mut hard_links = Vec::new();
+    for (node, stored) in nodes.iter().enumerate() {
+        let is_chosen = |path: &PathBuf| choice.0.get(path).is_some_and(|it| it.0 == node);
+        let all = stored.manifest.iter().flat_map(|it| &it.hard_links);
+        let all = all.map(|(path, first)| (PathBuf::from(path), PathBuf::from(first)));
+        hard_links.extend(all.filter(|it| is_chosen(&it.0) && is_chosen(&it.1)));
+    }
     blob::on_thread(move || {
         let dir = enter()?;
-        for (path, target) in links {
+        for (path, first) in hard_links {
+            let linked = dir.remove_file(&path).and_then(|()| dir.hard_link(first, &dir, &path));
+            linked.map_err(io_error("link", &path))?;
+        }
+        for (path, (_, target)) in links {
             user::create_below(&dir, &path.with_file_name(""))?;
             let _ = dir.remove_file(&path);
             dir.symlink_contents(target, &path).map_err(io_error("create", &path))?;
@@ -104,15 +120,31 @@ pub async fn restore(
             };
             set().map_err(io_error("set the time of", path))?;
         }
-        Ok(())
+        Ok(writers)
     })
     .await
+}
+
+/// `chosen` has paths, each with the position of its tree in `nodes`.
+fn writers<'a>(
+    nodes: &[Stored],
+    chosen: impl Iterator<Item = (&'a PathBuf, usize)>,
+) -> BTreeMap<PathBuf, u32> {
+    let absent = |it: &'_ Manifest| BTreeMap::from_iter(it.writers.iter().cloned());
+    let known =
+        Vec::from_iter(nodes.iter().map(|it| it.manifest.as_ref().map(|it| (it.node, absent(it)))));
+    let writer = |(path, position): (&PathBuf, usize)| {
+        let (node, absent) = known[position].as_ref()?;
+        Some((path.clone(), *absent.get(path.as_os_str()).unwrap_or(node)))
+    };
+    chosen.filter_map(writer).collect()
 }
 
 impl Choice {
     async fn new(nodes: &[Stored], skipped: &BTreeSet<PathBuf>) -> blob::Result<Choice> {
         let (deleted, mut chosen) =
             (deleted(nodes), BTreeMap::<PathBuf, (usize, Option<Attributes>)>::new());
+        let mut directories = BTreeSet::new();
         let is_copy = |attributes: &Option<Attributes>| attributes.is_some_and(|it| it.2);
         for (node, Stored { tree, manifest }) in nodes.iter().enumerate() {
             let (mut entries, mut all) =
@@ -131,11 +163,12 @@ impl Choice {
                 let is_better =
                     chosen.get(&path).is_none_or(|old| is_copy(&old.1) && !is_copy(&attributes));
                 if is_better && !is_outdated && !is_below(&path, skipped) {
+                    directories.extend((kind == Kind::Directory).then(|| path.clone()));
                     chosen.insert(path, (node, attributes));
                 }
             }
         }
-        Ok(Choice(chosen))
+        Ok(Choice(chosen, directories))
     }
 }
 

@@ -1,11 +1,13 @@
 //! Reads an attempt's output files for an upload.
 
 use std::{
+    collections::BTreeMap,
     io,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
-use super::origin;
+use super::{origin, shares::Shares};
 use crate::agent::staging::{
     files_stream::Location,
     plan::Plan,
@@ -17,6 +19,7 @@ use crate::data::attempt_dir::{
 };
 use crate::data::checkpoint_dir::open;
 use drigs_client::blob::{self, Entry, Kind, Sink, output::Manifest};
+use drigs_core::model::Collect as _;
 
 /// Adds the output files at `paths`, or all if there are none, and their manifest to `sink`. Gives the calling thread the rights of
 /// the job's user.
@@ -30,6 +33,9 @@ pub fn send(location: Location, paths: Vec<String>, sink: &mut dyn Sink) -> blob
             "a directory in the job's working directory is unreadable or nested too deeply; fetch the rest with `drigs cp`",
         )));
     };
+    let mut writers = Shares::read(dir).writers;
+    let restored = entries.iter().filter(|it| it.1.2).map(|it| it.0.path.as_os_str()).into_set();
+    writers.retain(|it| restored.contains(it.0.as_os_str()));
     let top = location.enter()?;
     let mut wanted = Vec::new();
     for path in &paths {
@@ -43,10 +49,14 @@ pub fn send(location: Location, paths: Vec<String>, sink: &mut dyn Sink) -> blob
         if plan.checkpoint_dir.is_some() { plan.declared_paths(&top)? } else { Vec::new() };
     let mut manifest = Manifest {
         origin,
+        node: plan.node,
+        writers,
         synced: synced.into_iter().map(PathBuf::into).collect(),
         ..Manifest::default()
     };
     manifest.origin.deleted = given.deleted(&top.dir).into_iter().map(PathBuf::into).collect();
+    // The first name of each inode that has several.
+    let mut names = BTreeMap::<u64, PathBuf>::new();
     for (entry, attributes) in entries.into_iter().filter(|it| is_wanted(&it.0.path)) {
         match &entry.kind {
             Kind::Symlink { target } => {
@@ -56,10 +66,17 @@ pub fn send(location: Location, paths: Vec<String>, sink: &mut dyn Sink) -> blob
                 continue;
             }
             Kind::Directory => sink.add(&entry, &mut io::empty())?,
-            Kind::File { .. } => sink.add(
-                &entry,
-                &mut open(&top.dir, &entry.path).map_err(io_error("read", &entry.path))?,
-            )?,
+            Kind::File { .. } => {
+                let mut file =
+                    open(&top.dir, &entry.path).map_err(io_error("read", &entry.path))?;
+                if let Some(stat) = file.metadata().ok().filter(|it| it.nlink() > 1) {
+                    let first = names.entry(stat.ino()).or_insert_with(|| entry.path.clone());
+                    if *first != entry.path {
+                        manifest.hard_links.push((entry.path.clone().into(), first.clone().into()));
+                    }
+                }
+                sink.add(&entry, &mut file)?;
+            }
         }
         manifest.attributes.push(attributes);
     }

@@ -1,9 +1,6 @@
 //! Keeps `drigs cp` from mixing two saves when it reads the working directories of a gang's nodes.
 
-use std::{
-    io,
-    path::{Path, PathBuf},
-};
+use std::{io, path::Path};
 
 use super::super::{
     given::Given,
@@ -31,8 +28,8 @@ impl LiveCopy {
         Ok(LiveCopy { given: Given::read(dir)?, plan, has_moves })
     }
 
-    /// Returns the [foreign](super::super::given) files at and below `path`, with their names in a copy of it. Call it as the job's user.
-    pub fn omissions(&self, top: &WorkingDir, path: &Path) -> blob::Result<Omissions> {
+    /// Returns the [foreign](super::super::given) files. Call it as the job's user.
+    pub fn omissions(&self, top: &WorkingDir) -> blob::Result<Omissions> {
         let LiveCopy { given, plan, has_moves } = self;
         let mut listing = outputs::list_named(plan, top)?;
         let mut foreign =
@@ -44,14 +41,10 @@ impl LiveCopy {
             let removed = given.checkpoints.separate(&mut listing, Path::new("")).removed;
             foreign.extend(removed.iter().map(|it| inner.join(it)));
         }
-        let (real, named) = (top.root().resolve(path).ok().flatten(), blob::relative_path(path)?);
-        let rename = |it: &PathBuf| {
-            Some(named.iter().chain(it.strip_prefix(real.as_ref()?).ok()?).collect())
-        };
         let note = (*has_moves).then(|| format!(
             "node {} has renamed or deleted directories, which the other nodes' disks do not show, so a checkpoint in this copy can have shards of different saves; `drigs cp --checkpoint` and the stored artifacts have whole ones",
             plan.node
         ));
-        Ok(Omissions { files: foreign.iter().filter_map(rename).collect(), note })
+        Ok(Omissions { files: foreign.into_iter().collect(), note })
     }
 }
