@@ -71,5 +71,10 @@ class Health(MachinesTest):
     def test_a_login_that_knows_only_the_first_machine_outlasts_it(self):
         a, b = self.lab("ab")
         b.wait_for_roles(a="voter", b="copy")
+        a.run("sh", "-c", "echo >code")
+        job = a.submit("--files", "code", "-l", "worker=a", "--", "sh", "-c", "echo weights >model")
+        a.wait_for_state(job, "COMPLETED")
+        wait_for("the worker to be idle", lambda: not list(a.dir.glob("worker/attempts/*.*.*")))
         self.assertIn("your login here stays valid", a.drigs("leave", root=True).stderr)
         a.drigs("run", "--", "true")
+        self.assertEqual(a.drigs("cp", f"{job}:model", "-").stdout, "weights\n")

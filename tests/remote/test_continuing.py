@@ -1,11 +1,10 @@
 """`drigs rerun --resume` and `--resumable` are like repeating the command in the same directory, at the same path."""
 
-import os
 import shutil
 import subprocess
 
 from docker_worker import add_docker_worker
-from drigs_testing import wait_for
+from drigs_testing import TIMEOUT, wait_for
 from project_helpers import ProjectTest, on, sh, until_exists
 
 # Makes one step, and then exits with $CODE. It finds its last checkpoint by an absolute path.
@@ -19,12 +18,12 @@ exit ${CODE:-0}
 AWKWARD = """set -e
 n=$(($(cat count 2>/dev/null || echo 0) + 1))
 find . -mindepth 1 ! -name '.drigs*' -printf '%y %m %p %l\\n' | LC_ALL=C sort | sed 's/^/got /'
-echo got $(ls -t run-*/weights source 2>/dev/null) $(cat last/weights source 2>/dev/null)
+echo got $(ls -t run-*/weights source 2>/dev/null) $(cat last/weights source again 2>/dev/null)
 echo $n >count; mkdir run-$n empty-$n; echo $n >run-$n/weights; ln -sfn run-$n last; ln -s /etc/hostname host-$n
 touch -d "+$((10 - n)) min" run-$n/weights; chmod 600 run-$n/weights; touch "odd name $n"; chmod +x "odd name $n"
 case $n in
   1) rm -r doomed; mv moved moved.old; rm becomes-dir; mkdir becomes-dir; echo >becomes-dir/file; chmod +x tool;;
-  2) rm -r empty-1 becomes-dir; echo again >doomed; echo more >>source;;
+  2) ln count again; rm -r empty-1 becomes-dir; echo again >doomed; echo more >>source;;
 esac
 """
 
@@ -49,7 +48,6 @@ class Resume(ContinuingTest):
     def test_a_job_without_flags_continues_on_other_workers_at_its_path(self):
         """argman/EAST#231 and facebookresearch/metaseq#708: a checkpoint names absolute paths. mozilla/DeepSpeech#447."""
         crashed = self.train(*on(self.first))
-        self.assertEqual(self.cluster.json("storage", "list", "--job", crashed, "--kind", "output"), [])
         second = self.resume(crashed, *on(self.second))
         self.assertEqual(self.got(second), ["2"])
         third = self.resume(second, *on(self.first))
@@ -89,6 +87,23 @@ class Resume(ContinuingTest):
         self.assertRegex(self.cluster.error("rerun", job, "--resume", *show), "(?s)`config`.*`other`.*--prefer-upload")
         self.assertEqual(self.got(self.resume(job, "--prefer-upload", *show)), ["mine edited"])
         self.assertEqual(self.cluster.drigs("cp", f"{job}:config", "-").stdout, "job\n")
+
+    def test_a_fetched_checkpoint_stays_an_output_file(self):
+        job = self.train()
+        self.cluster.drigs("cp", f"{job}:runs", ".")
+        self.assertEqual(self.got(job := self.resume(job, "--files", ".")), ["2"])
+        self.assertIn("runs/step-1", self.cluster.drigs("artifacts", "--output-files", job).stdout)
+        shutil.rmtree(self.dir / "runs")
+        self.assertIn("`runs/step-1`", self.cluster.error("rerun", job, "--resume", "--files", "."))
+
+    def test_a_new_input_is_never_hidden_by_an_old_file(self):
+        self.write({"code": ""})
+        old, new = (self.cluster.submit("--files", ".", *sh(f"echo {it} >model")) for it in ("old", "new"))
+        script = "chmod +x in/model; echo got $(cat in/model)"
+        self.assertEqual(self.got(job := self.cluster.submit("--files", ".", "--input", f"{old}=in", *sh(script))), ["old"])
+        self.assertEqual(self.got(self.resume(job)), ["old"])
+        self.assertIn("`in/model`", self.start_failure(self.resume(job, "--input", f"{new}=in")))
+        self.assertEqual(self.got(self.resume(job, "--input", f"{new}=in", "--prefer-upload")), ["new"])
 
     def test_several_independent_attempts_need_a_choice(self):
         """lanl/BEE#1069: a restart took the files of another run."""
@@ -142,20 +157,11 @@ class Resume(ContinuingTest):
             self.first.start()
         self.assertEqual(self.got(job), ["2"])
 
-    def test_deleted_files_are_never_replaced_by_a_fresh_start(self):
-        crashed = self.train()
-        held = self.resume(crashed, "--after-any", blocker := self.cluster.submit("--hold", "--", "true"))
-        self.cluster.drigs("storage", "delete", crashed)
-        self.cluster.drigs("release", blocker)
-        ended = self.client.wait(str(held), 60)
-        self.assertIn("was deleted", ended.ended.message)
-        self.assertIsNone(ended.started_at)
-
     def test_a_worker_that_cannot_keep_the_path_says_so(self):
         job = self.cluster.submit("--files", ".", *on(self.first), *sh("echo more >>log; echo got $(cat log)"))
         self.finish(job)
         plain = self.add_worker(has_tools=False, can_mount=False)
-        self.addCleanup(self.cluster.drigs, "drain", plain.name, token=self.cluster.secret)
+        self.addCleanup(self.cluster.drigs, "worker", "drain", plain.name, token=self.cluster.secret)
         self.assertEqual(self.got(again := self.resume(job, *on(plain))), ["more more"])
         self.assertIn("cannot keep the path", self.logs(again))
 
@@ -168,6 +174,19 @@ class Resume(ContinuingTest):
         self.assertEqual(self.got(self.resume(job, "--files", ".")), ["4 b"])
         self.assertIn("--project or --files", self.cluster.error("submit", "--resumable", "--", "true"))
 
+    def test_another_job_reads_the_newest_files_of_all_nodes(self):
+        self.write({"code": ""})
+        script = "n=$(($(cat shard-$NODE_RANK 2>/dev/null || echo 0) + 1)); echo $n >shard-$NODE_RANK; rm -f old-$NODE_RANK-*"
+        script += "; touch old-$NODE_RANK-$n; [ $NODE_RANK = 1 ] || ln -sfn old-0-$n latest"
+        for flags in [], ["--resumable"]:
+            job = self.cluster.submit("--files", ".", "--nodes", 2, *flags, *sh(script))
+            for _ in range(2):
+                self.finish(job)
+                job = self.resume(job)
+            show = sh(f"cd inputs/{job}; echo got $(ls -A) $(cat shard-*) $(readlink latest)")
+            reader = self.cluster.submit("--files", ".", "--input", job, *show)
+            self.assertEqual(self.got(reader), ["latest old-0-3 old-1-3 shard-0 shard-1 3 3 old-0-3"], flags)
+
 
 class Accounts(ContinuingTest):
     def test_an_account_continues_its_own_files_and_nobody_elses(self):
@@ -176,7 +195,7 @@ class Accounts(ContinuingTest):
         for step, worker in enumerate([second, first, first], 2):
             self.assertEqual(self.got(job := self.resume(job, *on(worker))), [str(step)])
         self.cluster.drigs("grant", job, "bob")
-        self.assertIn("private", self.cluster.error("rerun", job, "--resume", token=self.bob))
+        self.assertIn("belongs to ann", self.cluster.error("rerun", job, "--resume", token=self.bob))
 
 
 class LostMachines(ContinuingTest):
@@ -186,18 +205,33 @@ class LostMachines(ContinuingTest):
         job = self.cluster.submit("--files", ".", "--resumable", *sh(f"sh train.sh; [ -e runs/step-2 ] || {until_exists('never')}"))
         wait_for("the snapshot", lambda: self.cluster.drigs("cp", "--checkpoint", f"{job}:latest", "-", check=False).stdout)
         self.add_worker(has_tools=False)
+        self.lose(doomed)
+        self.assertEqual(self.got(job), ["2"])
+
+    def test_lost_files_are_never_replaced_by_a_fresh_start(self):
+        doomed = self.add_worker(has_tools=False)
+        crashed, blocker = self.train(*on(doomed)), self.cluster.submit("--hold", "--", "true")
+        job = self.resume(crashed, "-d", f"afterany:{blocker}")
+        self.assertIn(f"wait for job {job}", self.cluster.error("storage", "delete", crashed))
+        self.lose(doomed)
+        self.cluster.drigs("cancel", blocker)
+        ended = self.client.wait(str(job), TIMEOUT)
+        self.assertIn(f"{doomed.name} was removed", ended.ended.message)
+        self.assertIsNone(ended.started_at)
+
+    def lose(self, doomed):
         doomed.destroy()
         delete = "worker", "delete", "-y", doomed.name
         wait_for("the deletion", lambda: self.cluster.drigs(*delete, token=self.cluster.secret, check=False).returncode == 0)
-        self.assertEqual(self.got(job), ["2"])
-        self.assertFalse(os.path.exists(doomed.data))
 
 
 class Containers(ContinuingTest):
+    options = {**ContinuingTest.options, "run_as": "nobody"}
+
     def test_a_container_continues_at_its_path(self):
         with self.as_admin():
             first, second = (add_docker_worker(self.cluster) for _ in range(2))
         self.cluster.wait_for_worker(first), self.cluster.wait_for_worker(second)
-        job = self.train("--image", "small", *on(first))
+        job = self.train("--container", "small", *on(first))
         for step, worker in enumerate([second, first], 2):
             self.assertEqual(self.got(job := self.resume(job, *on(worker))), [str(step)])

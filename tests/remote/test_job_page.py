@@ -51,6 +51,14 @@ class JobPage(ClusterTest):
         self.open_job(job, self.ann)
         self.browser.sees(f"Warning: attempt {job}.0.1 on worker-1: the virtual environment `/no/<b>venv` is missing")
 
+    def test_the_output_files_of_a_job_without_artifacts_are_shown(self) -> None:
+        (self.cluster.cwd / "code").touch()
+        job = self.cluster.submit("--files", "code", "--", "sh", "-c", "echo weights >model", token=self.ann)
+        self.cluster.wait_for_state(job, "COMPLETED")
+        self.open_job(job, self.ann)
+        self.browser.wait(r"/Attempt 1: 1 file .* on worker-1 until /.test(document.body.innerText)")
+        self.browser.sees(f"drigs artifacts --output-files {job}")
+
     def test_the_age_of_the_stored_checkpoint_is_shown(self):
         job = self.cluster.submit("--checkpoint-sync", "--", "sh", "-c", "echo >$DRIGS_CHECKPOINT_DIR/step-1", token=self.ann)
         self.cluster.wait_for_state(job, "COMPLETED")

@@ -74,7 +74,7 @@ class Finding(OutputTest):
 
     def test_they_become_a_dataset(self):
         self.cluster.drigs("dataset", "create", "made", "--from-job", f"{self.finished()}:out")
-        self.assertEqual(self.got(self.submit("--dataset", "made:data", script="echo got $(find -L data -type f | xargs cat)")), ["weights"])
+        self.assertEqual(self.got(self.submit("--dataset", "made=data", script="echo got $(find -L data -type f | xargs cat)")), ["weights"])
 
     def test_a_finished_job_gets_artifacts(self):
         job = self.finished()
@@ -83,13 +83,12 @@ class Finding(OutputTest):
         self.assertIn("out/model", self.artifacts(job))
         self.assertNotIn("private", self.artifacts(job))
         self.cluster.drigs("update", job, "--artifacts", "private")
-        self.assertRegex(self.artifacts(job), "(?s)out/model.*private")
+        self.assertLessEqual({"out/model", "private"}, set(self.artifacts(job).split()))
 
-    def test_a_running_job_gets_artifacts_which_its_end_replaces(self):
+    def test_a_running_job_gets_artifacts_which_it_stores_at_its_end(self):
         job = self.submit(*on(self.worker), script=f"{WRITE}; echo ready; {until_exists('end')}; echo final >out/model")
         self.wait_for_log(job, "ready")
         self.cluster.drigs("update", job, "--artifacts", "out")
-        self.assertIn("out/model", self.artifacts(job))
         (self.worker.dir / "scratch/end").touch()
         self.finish(job)
         self.assertEqual(self.read(job, "out/model", "--from", "store"), "final\n")

@@ -78,7 +78,7 @@ class Resume(ProjectTest):
         deleted = self.train()
         self.cluster.drigs("storage", "delete", deleted)
         plain, shared = (self.cluster.submit("--hold", *it, "--", "true") for it in ([], ["--checkpoint-dir", "/shared/a"]))
-        for job, remedy in (deleted, "leave out --resume"), (plain, "by --checkpoint-sync"), (shared, "--checkpoint-dir /shared/a"):
+        for job, remedy in (deleted, "leave out --resume"), (plain, "has not started"), (shared, "--checkpoint-dir /shared/a"):
             self.assertIn(remedy, self.cluster.error("rerun", job, "--resume", "--files", "."))
         self.assertNotIn("checkpoint", self.cluster.drigs("rerun", plain, "--dry-run").stderr)
 

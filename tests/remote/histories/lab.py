@@ -106,7 +106,9 @@ class SharedLab:
         with self.changed:
             try:
                 while self.changed.wait_for(lambda: len(self.waiting) == self.unfinished) and self.waiting:
-                    ((host, _),) = Counter(hosts[0] for hosts in self.waiting.values()).most_common(1)
+                    wishes = Counter(hosts[0] for hosts in self.waiting.values())
+                    # A job without snapshots never waits for a loss, and must not suffer one.
+                    host = ALL_DISKS if ALL_DISKS in wishes else wishes.most_common(1)[0][0]
                     self.chosen = {it for it, hosts in self.waiting.items() if host in hosts}
                     self.changed.notify_all()
                     self.changed.wait_for(lambda: self.ready == self.chosen)
