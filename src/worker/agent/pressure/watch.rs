@@ -147,9 +147,10 @@ impl Watch {
         let margin = minimum / MARGIN_DIVISOR;
         // What was written since the last survey may be outside use.
         let is_known = self.ledger.last().is_some_and(|it| it.free <= self.free() + margin / 2);
-        (self.free() < needed && is_known && self.is_settled() && !self.causes.is_empty()).then(
-            || Shortage { resource, causes: self.causes.keys().copied().collect(), needed, margin },
-        )
+        let causes =
+            Vec::from_iter(self.causes.iter().filter(|it| self.is_liable(it.1)).map(|it| *it.0));
+        (self.free() < needed && is_known && self.is_settled() && !causes.is_empty())
+            .then_some(Shortage { resource, causes, needed, margin })
     }
 
     /// Returns the users whose output files take more than a filling disk has free, each with what to do about it. For an array that
@@ -246,8 +247,7 @@ impl Watch {
 
     /// An attempt counts only if its user holds more than is free, and half of the minimum. A smaller one has merely written last.
     fn update_causes(&mut self, data: &DataDir, jobs: &[Job]) {
-        let (outside, margin) = (self.outside(), self.minimum() / MARGIN_DIVISOR);
-        self.causes.retain(|id, it| outside <= it.outside + margin && data.find(*id).is_some());
+        self.causes.retain(|id, _| data.find(*id).is_some());
         if !self.is_filling() {
             self.filling_arrays.clear();
         }
@@ -264,11 +264,7 @@ impl Watch {
             if total > least
                 && self.ledger.has_filled(attempt, |other| own.clone().any(|it| it == other))
             {
-                self.causes.entry(attempt).or_insert(Cause {
-                    outside,
-                    is_final: false,
-                    is_current: true,
-                });
+                self.add_cause(attempt);
             }
         }
         // The tasks of a job may each be too small to be blamed. They count together, unless another job is the cause.
@@ -282,17 +278,27 @@ impl Watch {
                 && self.ledger.is_adding(attempt)
                 && !self.causes.iter().any(|(other, it)| it.is_current && other.task.job != id)
             {
-                self.causes.entry(attempt).or_insert(Cause {
-                    outside,
-                    is_final: false,
-                    is_current: true,
-                });
+                self.add_cause(attempt);
                 self.filling_arrays.insert(id);
             }
             if let Some(cause) = self.causes.get_mut(&attempt) {
                 cause.is_final |= job.ended_at.is_some();
             }
         }
+    }
+
+    fn add_cause(&mut self, attempt: AttemptId) {
+        if !self.causes.get(&attempt).is_some_and(|it| self.is_liable(it)) {
+            self.causes.insert(
+                attempt,
+                Cause { outside: self.outside(), is_final: false, is_current: true },
+            );
+        }
+    }
+
+    /// Whether the use outside DRIGS has not taken the margin. One survey can overstate that use, so this is never final.
+    fn is_liable(&self, cause: &Cause) -> bool {
+        self.outside() <= cause.outside + self.minimum() / MARGIN_DIVISOR
     }
 
     fn outside(&self) -> u64 {
