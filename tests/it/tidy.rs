@@ -47,8 +47,10 @@ fn pure_modules_have_no_async_code() {
     let pure = |source: &&Source| PURE.iter().any(|pure| source.below_src().starts_with(pure));
     for source in sources.iter().filter(pure) {
         for (line, text) in (1..).zip(source.code().lines()) {
-            let awaits =
-                text.split(".await").skip(1).any(|it| !it.starts_with(char::is_alphabetic));
+            let awaits = text
+                .split(".await")
+                .skip(1)
+                .any(|it| !it.starts_with(|c: char| c.is_alphabetic() || c == '_'));
             if has_word(text, "async ") || awaits || has_word(text, "tokio::") {
                 violations.push(format!("{}:{line}: {}", source.path, text.trim()));
             }

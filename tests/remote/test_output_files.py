@@ -6,6 +6,7 @@ from drigs_testing import TIMEOUT, wait_for
 from project_helpers import ProjectTest, on, sh, until_exists
 
 WRITE = "mkdir -p out; echo weights >out/model; echo key >private"
+SHOW_INPUTS = "echo got $(find -L inputs -type f | xargs cat)"
 
 
 class OutputTest(ProjectTest):
@@ -68,13 +69,13 @@ class Finding(OutputTest):
 
     def test_an_input_with_a_path_stores_only_that(self):
         first = self.finished()
-        self.assertEqual(self.got(self.submit("--input", f"{first}:out", script="echo got $(find inputs -type f | xargs cat)")), ["weights"])
+        self.assertEqual(self.got(self.submit("--input", f"{first}:out", script=SHOW_INPUTS)), ["weights"])
         self.assertFalse(self.output(first)["is_stored"])
-        self.assertEqual(self.got(self.submit("--input", f"{first}:private", script="echo got $(find inputs -type f | xargs cat)")), ["key"])
+        self.assertEqual(self.got(self.submit("--input", f"{first}:private", script=SHOW_INPUTS)), ["key"])
 
     def test_they_become_a_dataset(self):
         self.cluster.drigs("dataset", "create", "made", "--from-job", f"{self.finished()}:out")
-        self.assertEqual(self.got(self.submit("--dataset", "made=data", script="echo got $(find -L data -type f | xargs cat)")), ["weights"])
+        self.assertEqual(self.got(self.submit("--dataset", "made=inputs", script=SHOW_INPUTS)), ["weights"])
 
     def test_a_finished_job_gets_artifacts(self):
         job = self.finished()

@@ -112,7 +112,8 @@ def generate(seed):
         is_resumed = it.kind in ("cancel", "finish") or not history.place.has_snapshots
         # The run by hand must know the step at which the edit takes effect.
         is_exact = it.moment == "stored" or it.kind == "finish" or (it.moment == "after" and not history.place.has_snapshots)
-        interruptions.append(replace(it, edits=is_resumed and is_exact and rng.random() < 0.6, fills_disks=is_resumed and rng.random() < 0.3))
+        edits = is_resumed and is_exact and rng.random() < 0.6
+        interruptions.append(replace(it, edits=edits, fills_disks=is_resumed and rng.random() < 0.3))
     return replace(history, interruptions=tuple(interruptions))
 
 
