@@ -5,7 +5,7 @@ use std::{
     fs::{self, DirBuilder, File},
     io::{self, ErrorKind},
     os::{
-        fd::AsFd as _,
+        fd::{AsFd as _, OwnedFd},
         unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, lchown, symlink},
     },
     path::{Path, PathBuf},
@@ -13,7 +13,7 @@ use std::{
 };
 
 use rustix::{
-    fs::{Mode, OFlags, StatVfsMountFlags, statvfs, symlinkat},
+    fs::{AtFlags, CWD, Mode, OFlags, StatVfsMountFlags, linkat, statvfs, symlinkat},
     process::{fchdir, geteuid},
     thread::{LinkNameSpaceType, move_into_link_name_space},
 };
@@ -21,6 +21,7 @@ use rustix::{
 use super::script::Script;
 use crate::data::attempt_dir::{AttemptDir, DataDir, Launch, TMP_LINK, create_owned_dir};
 use crate::data::compile_caches;
+use crate::data::settings::setup::Entry;
 use crate::system::{
     env::{DEFAULT_MPS_SOCKET, MPS, TMPDIR},
     sys,
@@ -144,9 +145,21 @@ pub fn open_compile_caches(launch: &mut Launch) -> Option<File> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         // The user owns this directory, and could have replaced it with a link.
         let _ = rustix::fs::open(&launch.env[TMPDIR], flags, Mode::empty())
-            .and_then(|tmp| symlinkat(dir, tmp, format!("torchinductor_{name}")));
+            .and_then(|tmp| link_to(entry, &tmp, &format!("torchinductor_{name}")));
     }
     Some(lock)
+}
+
+/// Creates a symbolic link to `entry` in `dir`. On the same disk, all attempts share one inode for it, because short tasks spend much
+/// of their time on new inodes.
+fn link_to(entry: &Entry, dir: &OwnedFd, name: &str) -> rustix::io::Result<()> {
+    let shared = entry.sibling(".link");
+    if !shared.read_link().is_ok_and(|it| it == entry.path()) {
+        let _ = fs::remove_file(&shared);
+        let _ = symlink(entry.path(), &shared);
+    }
+    linkat(CWD, &shared, dir, name, AtFlags::empty())
+        .or_else(|_| symlinkat(entry.path(), dir, name))
 }
 
 #[cfg(test)]
