@@ -221,6 +221,8 @@ class Handler(BaseHTTPRequestHandler):
             return self.json({"attempts": [node], "total": summary, "more": 0})
         if part == "curves":
             return self.json([{"task_id": f"{id}.{it}", "curves": [], "error": None} for it in query["tasks"][0].split(",")])
+        if part == "output-files":
+            return self.json({"attempts": [], "more": 0})
         if part == "logs":
             return self.logs(job)
         return self.json({**job, "held_by": "ada" if job["reason"] == "HELD" else None, "waits_for": [], "task_list": self.cluster.tasks(job)[:10]})

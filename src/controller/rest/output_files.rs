@@ -7,7 +7,7 @@ use utoipa::IntoParams;
 
 use super::{
     Problem,
-    extract::{Caller, Params, Target},
+    extract::{Caller, Params, Target, page_size},
 };
 use drigs_client::api::{
     json,
@@ -17,9 +17,8 @@ use drigs_client::api::{
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct OutputQuery {
-    /// Default: all attempts.
-    attempt: Option<u32>,
-    /// How many files to name, at most 10,000. Default: none.
+    /// How many files to name. Default: none.
+    #[param(minimum = 1, maximum = 10_000)]
     limit: Option<u32>,
 }
 
@@ -30,11 +29,11 @@ pub(super) struct OutputQuery {
 pub(super) async fn list(
     Caller(api): Caller,
     Target(target): Target,
-    Params(OutputQuery { attempt, limit }): Params<OutputQuery>,
+    Params(OutputQuery { limit }): Params<OutputQuery>,
 ) -> Result<Json<Value>, Problem> {
-    let (job, task, max_files) = (target.job(), target.index(), limit.unwrap_or(0));
-    let report = api
-        .output_files(OutputFilter { job, task, attempt, max_files, path: String::new() })
-        .await?;
+    let max_files = if limit.is_some() { page_size(limit)? } else { 0 };
+    let (job, task) = (target.job(), target.index());
+    let report =
+        api.output_files(OutputFilter { job, task, max_files, ..OutputFilter::default() }).await?;
     Ok(Json(json::to_value(&report)))
 }
