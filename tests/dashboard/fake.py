@@ -200,7 +200,7 @@ class Handler(BaseHTTPRequestHandler):
         return self.about_job(url.path, query)
 
     def about_job(self, path, query):
-        id, index, part = re.fullmatch(r"/v1/jobs/(\w+)(?:[.](\d+))?/?(\w*)", path).groups()
+        id, index, part = re.fullmatch(r"/v1/jobs/(\w+)(?:[.](\d+))?/?([\w-]*)", path).groups()
         job = self.cluster.by_id.get(id)
         if not job:
             return self.problem(404, f"there is no job {id}")
