@@ -223,7 +223,7 @@ pub async fn all<T>(
     }
 }
 
-/// Returns the runs of the last attempt among `runs`.
+/// Returns the [`Run`] of each node of the last attempt. `runs` must be sorted by attempt.
 pub fn last_attempt(runs: &[Run]) -> &[Run] {
     runs.chunk_by(|a, b| a.attempt == b.attempt).next_back().unwrap_or_default()
 }

@@ -52,7 +52,7 @@ struct Resumption<'a> {
     choices: ResumeOutput,
 }
 
-/// Tries until the job has its files, or cannot get them.
+/// Stores the output files that the job `id` waits for. Retries after a temporary [`Obstacle`], and fails the job after any other.
 pub async fn serve(keeper: Arc<Keeper>, id: JobId) {
     let replica = &keeper.replica;
     let propose = async |change| replica.propose(Command::ChangeBlobs(change)).await.map(drop);

@@ -37,7 +37,7 @@ pub struct GivenFiles {
     is_stripped: bool,
     /// The Unix time of the last change to a file of the upload or the inputs.
     pub given_at: Duration,
-    /// The Unix time at which a setup succeeded, or zero. It is not in the record.
+    /// The Unix time at which a setup succeeded, or zero. It comes from the setup's lock file.
     setup_ended_at: Duration,
     /// Parents come first.
     entries: Vec<Entry>,
