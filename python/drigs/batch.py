@@ -20,12 +20,12 @@ class Submission(NamedTuple):
 
     job: dict[str, Any]
     origin: dict[str, Any]
-    """The keys that record the Git commit and what was left out, which an older controller does not know."""
+    """The keys that record the Git commit, the files' times and what was left out, which an older controller does not know."""
     key: str
 
     def for_older_controller(self, error: ApiError) -> Submission | None:
         """If `error` rejects a key of `origin`, which the job can do without, leaves out the keys of that key's release."""
-        for keys in ("git_history", "files_left_out"), self.origin:
+        for keys in ("files_times",), ("git_history", "files_left_out"), self.origin:
             if any(f"unknown key `{name}`" in error.detail for name in keys if name in self.origin):
                 return self._replace(origin={name: it for name, it in self.origin.items() if name not in keys})
         return None

@@ -120,6 +120,8 @@ class Client:
         extras: str | Iterable[str] | None = None,
         with_packages: str | Iterable[str] | None = None,
         launcher: str | None = None,
+        build_once: bool = False,
+        rebuild: bool = False,
     ) -> str:
         """Returns the job's id, once the cluster will not lose it any more.
 
@@ -137,7 +139,7 @@ class Client:
         or mail addresses, and defaults to all destinations that are open to you.
 
         `project`, `project_file`, `setup`, `datasets` and `min_cuda` also work like the flags, but `[tool.drigs]` does not apply.
-        `python`, `extras` and `with_packages` are `--python`, `--extra` and `--with`.
+        `python`, `extras` and `with_packages` are `--python`, `--extra` and `--with`. `build_once` and `rebuild` are those flags.
         `sweep={"lr": [0.1, 0.01]}` runs one task for each combination of values.
 
         `launcher="command"` connects the nodes of a command that runs `torchrun` or `accelerate launch`; add `extra={"nodes": 2}`.
@@ -175,6 +177,8 @@ class Client:
             "extras": extras,
             "with_packages": with_packages,
             "launcher": launcher,
+            "build_once": build_once or None,
+            "rebuild": rebuild or None,
         }
         said = {**_as_job_keys(said), **(more or {}), **(extra or {})}
         job = job_file(work, {name: it for name, it in said.items() if it is not None}, self._is_laptop)
@@ -760,7 +764,10 @@ def _owner_query(job: str | Job) -> dict[str, str | None]:
 
 
 def _submission(job: dict[str, Any], files: Files | None, origin: dict[str, Any], key: str) -> Submission:
-    return Submission({**job, "files_handle": files.handle} if files else job, {} if "git_commit" in job else origin, key)
+    origin = {} if "git_commit" in job else origin
+    if files and files.times:
+        origin = {**origin, "files_times": files.times}
+    return Submission({**job, "files_handle": files.handle} if files else job, origin, key)
 
 
 def _submit_query(strict: bool) -> dict[str, str | bool | None]:

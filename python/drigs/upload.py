@@ -28,6 +28,8 @@ class Files:
     handle: str
     entries: int
     size_bytes: int
+    times: str | None = None
+    """The handle of their modification times. An older controller has none."""
 
 
 class Archive:
@@ -69,7 +71,10 @@ def _member(name: Path, path: Path, link: str | None) -> Iterator[bytes]:
         status = os.fstat(file.fileno())
         # Windows does not record which files are executable, so all are, as in `docker build`.
         header.size, header.mode = status.st_size, 0o755 if sys.platform == "win32" else status.st_mode & 0o777
-        yield header.tobuf(tarfile.GNU_FORMAT)
+        # Only the pax format has fractions of a second.
+        seconds, nanoseconds = divmod(max(status.st_mtime_ns, 0), 10**9)
+        header.pax_headers = {"mtime": f"{seconds}.{nanoseconds:09}"}
+        yield header.tobuf(tarfile.PAX_FORMAT)
         remaining = header.size
         while remaining:
             data = file.read(min(remaining, READ_SIZE))

@@ -47,7 +47,9 @@
 /// - 28: a job that causes a shortage runs again once, with more room. An attempt that finds no room ends with the reason of that
 ///   shortage. A job can give up its output files, and records the paths that were added to its upload. Output files can be stored
 ///   after the fact, for a job that resumes from them or reads them.
-pub const FEATURE_LEVEL: u32 = 28;
+/// - 29: a job records the packages that it has resolved, and the times of its uploaded files. It can build once for a sweep, or afresh.
+///   Its time for packages has milliseconds.
+pub const FEATURE_LEVEL: u32 = 29;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
 /// applies each entry under the same rules.
@@ -173,3 +175,5 @@ pub const REQUESTS_LEVEL: u32 = 26;
 pub const COORDINATED_GANGS: u32 = 27;
 /// First feature level with the rules for shortages and output files that [`FEATURE_LEVEL`] lists.
 pub const OUTPUT_FILES_LEVEL: u32 = 28;
+/// First feature level with [`PackageList`](crate::model::PackageList)s, and the other rules that [`FEATURE_LEVEL`] lists.
+pub const BUILDS_LEVEL: u32 = 29;

@@ -125,6 +125,7 @@ pub enum Command {
     },
     SetStage {},
     SetProgress {},
+    RecordPackages {},
     RecordDeletion {},
     SetCapabilities {},
     SetRenewers {},

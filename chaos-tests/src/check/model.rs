@@ -146,6 +146,7 @@ impl Model {
             Command::SetPriority {}
             | Command::SetStage {}
             | Command::SetProgress {}
+            | Command::RecordPackages {}
             | Command::RecordDeletion {}
             | Command::SettleWorker {}
             | Command::DrainWorker {}

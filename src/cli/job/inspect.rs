@@ -24,11 +24,16 @@ pub struct InspectArgs {
     /// A job, task or worker, by ID or name, such as 12, 12.3, train or gpu-box-1 [default: your last job]
     #[arg(value_name = "ID")]
     subject: Option<JobArg>,
+    /// Print only the exact packages that a project without a lock file has resolved
+    #[arg(long)]
+    packages: bool,
 }
 
 pub async fn run(args: InspectArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let subject = args.subject.unwrap_or_default();
-    if let JobArg::Name(name) = &subject {
+    if let JobArg::Name(name) = &subject
+        && !args.packages
+    {
         let workers = session.api.workers(session.consistency).await?;
         if let Some(found) = workers.iter().find(|it| it.name == *name || it.worker_id == *name) {
             return session.screen.show(found, |screen| worker(found, screen));
@@ -40,6 +45,9 @@ pub async fn run(args: InspectArgs, session: &mut Session<'_>) -> Result<(), Fai
         )),
         JobArg::Name(_) | JobArg::Id(_) | JobArg::Last => failure,
     })?;
+    if args.packages {
+        return packages(&session.api.job(target.job(), session.consistency).await?, session);
+    }
     match target {
         TargetRef::Job(id) => {
             let detail = session.api.job(id, session.consistency).await?;
@@ -86,6 +94,28 @@ pub async fn run(args: InspectArgs, session: &mut Session<'_>) -> Result<(), Fai
         }
     }
     Ok(())
+}
+
+/// Prints the job's package lists, with an empty line between two.
+fn packages(detail: &JobDetail, session: &mut Session<'_>) -> Result<(), Failure> {
+    let lists = Vec::from_iter(detail.packages.iter().filter(|it| !it.lines.is_empty()));
+    if lists.is_empty() {
+        let cause = privacy(detail).unwrap_or_else(|| {
+            String::from(
+                "a job has one after its first build, unless it has a lock file or is no project",
+            )
+        });
+        return Err(Failure::not_found(format!(
+            "job {} has no list of packages: {cause}",
+            detail.job.job_id
+        )));
+    }
+    let text = |list: &&drigs_core::model::PackageList| {
+        String::from_iter(
+            list.lines.iter().map(|it| format!("{}\n", it.replace(char::is_control, "?"))),
+        )
+    };
+    session.screen.show(&lists, |_| Vec::from_iter(lists.iter().map(text)).join("\n"))
 }
 
 /// Says what the cluster has hidden, if the job is private.
@@ -274,6 +304,8 @@ fn project_settings(spec: &JobSpec) -> [(&'static str, String); 5] {
         let flags = options
             .iter()
             .flat_map(|(flag, all)| all.iter().map(move |it| format!(" --{flag} {}", quoted(it))));
+        let switches = [(it.build_once, " --build-once"), (it.rebuild, " --rebuild")];
+        let flags = flags.chain(switches.iter().filter(|it| it.0).map(|it| it.1.to_owned()));
         format!("{}{}", it.file.as_deref().unwrap_or("yes"), String::from_iter(flags))
     });
     let git = project.git.iter().map(|git| match git.dirty {

@@ -51,7 +51,7 @@ Examples:
   drigs rerun 12 --project --resume        the same, from the files that job 12 has left
 
 The new job has the uploaded files, package versions, dataset versions and settings of the original,
-but not its dependencies, begin time or hold.";
+but not its dependencies, begin time, hold or --rebuild.";
 
 pub async fn run(mut args: RerunArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let target = args.target.resolve(session).await?;
@@ -88,6 +88,7 @@ pub async fn run(mut args: RerunArgs, session: &mut Session<'_>) -> Result<(), F
     }
     let mut prepared = Prepared::repeated(draft, &session.screen)?;
     rerun.complete(&mut prepared.spec)?;
+    rerun.keep_packages(job, &mut prepared.spec);
     if args.resume {
         let choices = ResumeOutput { attempt: args.attempt, prefers_upload: args.prefer_upload };
         warnings.extend(checkpoints.resume_with(rerun, choices, &mut prepared.spec)?);

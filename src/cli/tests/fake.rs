@@ -302,6 +302,7 @@ impl Api for Fake {
             held_by: None,
             expires_at: None,
             task_list,
+            packages: Vec::new(),
             at: None,
         };
         self.answer(format!("job {id}"), detail)

@@ -18,6 +18,16 @@ pub const LOCAL_SOCKET: &str = "DRIGS_STEP_SOCKET";
 /// The name prefix of the environment variables whose values a worker keeps off the container runtime's command line when it starts
 /// a step's task, because command lines are visible to other users.
 pub const PRIVATE_PREFIX: &str = "DRIGS_STEP_";
+/// A part of the path of each directory in which a worker keeps compiled code.
+#[doc(hidden)]
+pub const COMPILE_CACHE_MARK: &str = ".drigs-compiled";
+
+/// Whether a variable's value is such a directory, which is valid only for one attempt on one node.
+#[doc(hidden)]
+pub fn is_compile_cache(value: &str) -> bool {
+    // A list of paths also has the user's own.
+    value.starts_with('/') && value.contains(COMPILE_CACHE_MARK) && !value.contains([',', ':'])
+}
 /// The environment variable with a JSON object of the default variables of tasks on this node, such as its network interface.
 pub const NODE_DEFAULTS: &str = "DRIGS_NODE_DEFAULTS";
 /// Maximum number of input bytes that a client may send to a node before the node reports them as read.

@@ -127,6 +127,9 @@ pub struct JobDetail {
     pub expires_at: Option<Timestamp>,
     /// The job's tasks in index order. For a large job array, only the first 20 are listed.
     pub task_list: Vec<TaskView>,
+    /// The exact packages of a project without a lock file: one list for each resolution.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub packages: Vec<drigs_core::model::PackageList>,
     #[serde(skip)]
     pub at: Option<Position>,
 }

@@ -3,13 +3,14 @@
 use std::{
     cell::Cell,
     io::{self, Read, Write},
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
 use tar::EntryType;
 
 use super::entry::{Entry, Exact, Kind, Limits, Sink, Validator, relative_path};
 use super::error::{Error, Result};
+use super::times::FileTimes;
 
 /// Maximum size of one entry's headers. The `tar` crate keeps long names and extended headers in memory.
 const MAX_HEADER_BYTES: u64 = 1 << 20;
@@ -38,6 +39,19 @@ struct Input<'a> {
 /// # Errors
 /// The archive is malformed or truncated, exceeds the limits, or has an unsafe path, a hard link or a special file.
 pub fn read_tar(reader: &mut dyn Read, limits: Limits, sink: &mut dyn Sink) -> Result<()> {
+    read_tar_with_times(reader, limits, sink).map(drop)
+}
+
+/// Like [`read_tar`], and returns the times of the files.
+///
+/// # Errors
+/// As for [`read_tar`].
+pub fn read_tar_with_times(
+    reader: &mut dyn Read,
+    limits: Limits,
+    sink: &mut dyn Sink,
+) -> Result<FileTimes> {
+    let mut times = FileTimes::default();
     let budget = Cell::new(MAX_HEADER_BYTES);
     let mut archive = tar::Archive::new(Input { reader, budget: &budget });
     let mut validator = Validator::new(limits);
@@ -47,6 +61,9 @@ pub fn read_tar(reader: &mut dyn Read, limits: Limits, sink: &mut dyn Sink) -> R
         match to_entry(&mut member)? {
             Some(entry) => {
                 validator.check(&entry)?;
+                if let (Kind::File { .. }, Some(time)) = (&entry.kind, modified(&mut member)) {
+                    times.0.insert(entry.path.clone(), time);
+                }
                 budget.set(entry.size());
                 let mut contents = member.by_ref().take(entry.size());
                 sink.add(&entry, &mut contents)?;
@@ -56,7 +73,7 @@ pub fn read_tar(reader: &mut dyn Read, limits: Limits, sink: &mut dyn Sink) -> R
         }
         budget.set(MAX_HEADER_BYTES);
     }
-    Ok(())
+    Ok(times)
 }
 
 impl<'a> TarWriter<'a> {
@@ -171,6 +188,19 @@ fn to_entry(member: &mut tar::Entry<'_, Input<'_>>) -> Result<Option<Entry>> {
         }
     };
     Ok(Some(Entry { path, kind }))
+}
+
+/// Returns a member's modification time. Only the pax format has fractions of a second.
+fn modified(member: &mut tar::Entry<'_, Input<'_>>) -> Option<SystemTime> {
+    let whole = member.header().mtime().ok().map(Duration::from_secs);
+    let mut extensions = member.pax_extensions().ok()?.into_iter().flatten().flatten();
+    let exact = extensions.find(|it| it.key_bytes() == b"mtime").and_then(|it| {
+        let text = it.value().ok()?;
+        let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
+        let nanos = format!("{fraction:0<9.9}").parse().ok()?;
+        Some(Duration::new(seconds.parse().ok()?, nanos))
+    });
+    SystemTime::UNIX_EPOCH.checked_add(exact.or(whole)?)
 }
 
 /// Replaces a tar parse error with a plain message. The `tar` crate's own messages quote raw header bytes, which do not help the

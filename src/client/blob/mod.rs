@@ -29,6 +29,7 @@ mod snapshot;
 mod stat_cache;
 mod stored;
 mod thread;
+mod times;
 mod tree;
 mod upload;
 mod walk;
@@ -36,7 +37,7 @@ pub mod writers;
 
 pub use cap_std::fs::Dir;
 
-pub use self::archive::{TarWriter, read_tar};
+pub use self::archive::{TarWriter, read_tar, read_tar_with_times};
 pub use self::copy::{Placement, Source, Sources};
 pub use self::download::Download;
 pub use self::entry::{Entry, Kind, Limits, Sink, Validator, copy_contents, relative_path};
@@ -50,6 +51,7 @@ pub use self::snapshot::{
 pub use self::stat_cache::{Stamp, Stamped, StatCache};
 pub use self::stored::{Artifact, StoredFiles, StoredFilter};
 pub use self::thread::{blocking_reader, on_thread, run_with, written_stream};
+pub use self::times::FileTimes;
 pub use self::tree::{StoredFile, Subset, Tree};
 pub use self::upload::{Progress, append, upload};
 pub use self::walk::{WalkOptions, Walked, Walker, open_dir, walk};

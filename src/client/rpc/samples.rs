@@ -255,6 +255,7 @@ pub fn detail() -> JobDetail {
         held_by: Some(UserName::from("bob")),
         expires_at: None,
         task_list: vec![task()],
+        packages: Vec::new(),
         at: Some(position()),
     }
 }

@@ -124,9 +124,14 @@ impl Draft {
             });
         }
         if !self.is_project() {
-            return match (draft.enabled, draft.resolve_at) {
-                (None, Some(_)) => Err(self.error("resolve_at", "requires --project")),
-                _ => Ok(()),
+            let options = [
+                ("resolve_at", draft.resolve_at.is_some()),
+                ("build_once", draft.build_once == Some(true)),
+                ("rebuild", draft.rebuild == Some(true)),
+            ];
+            return match options.iter().find(|it| it.1 && draft.enabled.is_none()) {
+                Some((field, _)) => Err(self.error(field, "requires --project")),
+                None => Ok(()),
             };
         }
         let at = draft.resolve_at.map(|it| it.at(context.now, &context.time_zone)).transpose();
@@ -140,6 +145,9 @@ impl Draft {
             python: draft.python.clone(),
             extras: super::project::names(&draft.extras),
             with: super::project::names(&draft.with),
+            build_once: draft.build_once == Some(true),
+            rebuild: draft.rebuild == Some(true),
+            rerun_of: None,
         });
         // The project's environment replaces the submitter's.
         spec.env.remove(submit_context::VIRTUAL_ENV);

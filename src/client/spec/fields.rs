@@ -370,6 +370,11 @@ job_fields! {
             .key("files_handle", Kind::Text, remote::files_handle)
             .write_some(|spec| Some(json!(spec.remote().files?.to_string())))
             .apply(|spec, tree| spec.remote_mut().files = Some(tree));
+        /// The `times` of the same upload, with which the files keep their modification times.
+        file_times: Option<TreeRef> => named("files_times")
+            .key("files_times", Kind::Text, remote::files_handle)
+            .write_some(|spec| Some(json!(spec.remote().file_times?.to_string())))
+            .apply(|spec, tree| spec.remote_mut().file_times = Some(tree));
         /// File or directory to store when the job ends, relative to its working directory (repeatable).
         artifacts: Vec<String> => repeated_flag(DATA, "--artifacts PATH", remote::relative_path)
             .list_key("artifacts", Kind::TextList, remote::relative_path)
@@ -468,7 +473,7 @@ job_fields! {
             .flag(PROJECT, "--project-file FILE", remote::relative_path)
             .key("project_file", Kind::Text, remote::relative_path)
             .write_some(|spec| Some(json!(spec.project().environment.as_ref()?.file.as_ref()?)));
-                /// Python version of the environment, such as 3.10. Implies a project.
+        /// Python version of the environment, such as 3.10. Implies a project.
         python: Option<String> => flag(PROJECT, "--python VERSION", value::text)
             .key("python", Kind::Text, value::text)
             .write_some(|spec| Some(json!(spec.project().environment.as_ref()?.python.as_ref()?)));
@@ -480,10 +485,18 @@ job_fields! {
         with: Vec<String> => repeated_flag(PROJECT, "--with PACKAGE", value::text)
             .list_key("with", Kind::TextList, value::text)
             .write_some(|spec| remote::text_list(&spec.project().environment.as_ref()?.with));
-/// Without a lock file, ignore the packages that were published after this time. Defaults to the submission time.
+        /// Without a lock file, ignore the packages that were published after this time. Defaults to the submission time.
         resolve_at: Option<Begin> => flag(PROJECT, "--resolve-at TIME", value::begin)
             .key("resolve_at", Kind::Text, value::begin)
             .write_some(|spec| Some(json!(format::timestamp(spec.project().environment.as_ref()?.resolve_at?))));
+        /// Hide a sweep's parameters from the project's build, so that all tasks share one.
+        build_once: Option<bool> => flag(PROJECT, "--build-once", value::switch)
+            .node_key("build_once", Kind::Bool, Node::boolean)
+            .write_some(|spec| spec.project().environment.as_ref()?.build_once.then_some(json!(true)));
+        /// Download, build and compile afresh, instead of reusing the work of your earlier jobs.
+        rebuild: Option<bool> => flag(PROJECT, "--rebuild", value::switch)
+            .node_key("rebuild", Kind::Bool, Node::boolean)
+            .write_some(|spec| spec.project().environment.as_ref()?.rebuild.then_some(json!(true)));
         /// Shell command to run on each node before the job's command, outside its time limit.
         setup: Option<String> => flag(PROJECT, "--setup COMMAND", value::text)
             .node_key("setup", Kind::Text, Node::text)

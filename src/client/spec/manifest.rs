@@ -41,6 +41,45 @@ impl Manifest {
         Ok(Manifest { pyproject, is_package: is_described && !opts_out })
     }
 
+    /// Returns a `pyproject.toml` that states the name, version and requirements in `metadata`, which is the `METADATA` of a build.
+    /// A resolver then need not run that build.
+    #[doc(hidden)]
+    pub fn with_metadata(&self, metadata: &str) -> String {
+        let values = |field: &'static str| {
+            let headers = metadata.lines().take_while(|it| !it.is_empty());
+            headers.filter_map(move |it| it.strip_prefix(field)?.strip_prefix(": "))
+        };
+        let mut project = Table::new();
+        for (key, field) in
+            [("name", "Name"), ("version", "Version"), ("requires-python", "Requires-Python")]
+        {
+            project.extend(values(field).next().map(|it| (key.into(), it.into())));
+        }
+        // The markers of these requirements name their extras.
+        project.insert("dependencies".into(), Vec::from_iter(values("Requires-Dist")).into());
+        let extras = values("Provides-Extra").map(|it| (it.to_owned(), Value::Array(Vec::new())));
+        project.insert("optional-dependencies".into(), Table::from_iter(extras).into());
+        let mut pyproject = self.pyproject.clone();
+        pyproject.insert("project".into(), project.into());
+        pyproject.to_string()
+    }
+
+    /// Returns the parts of `pyproject.toml` that choose packages. The settings of other tools are left out.
+    #[doc(hidden)]
+    pub fn requirements(&self) -> String {
+        let project =
+            ["name", "dependencies", "optional-dependencies", "requires-python", "dynamic"];
+        let others = [
+            &["dependency-groups"][..],
+            &["build-system"],
+            &["tool", "uv"],
+            &["tool", "poetry"],
+            &["tool", "pdm"],
+        ];
+        let project = project.map(|it| self.get(&["project", it]));
+        format!("{:?}", (project, others.map(|it| self.get(it)), self.is_package))
+    }
+
     pub fn has_project(&self) -> bool {
         self.has(&["project"])
     }

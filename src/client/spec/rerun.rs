@@ -8,7 +8,7 @@ use drigs_core::model::submit_context::{
     script::{self, ScriptCommand},
 };
 use drigs_core::model::{
-    Backend, BlobHash, Collect as _, IdempotencyKey, IndexSet, JobSpec, Launcher,
+    Backend, BlobHash, Collect as _, IdempotencyKey, IndexSet, JobId, JobSpec, Launcher,
 };
 
 /// A job to repeat: all of it, or one task.
@@ -94,7 +94,7 @@ impl Rerun<'_> {
         Ok(warning)
     }
 
-    /// Returns the original's settings with `changes`. Its dependencies, begin time and hold are not repeated. If `changes` asks for
+    /// Returns the original's settings with `changes`. Its dependencies, begin time, hold and `--rebuild` are not repeated. If `changes` asks for
     /// an upload, the original's files are dropped.
     ///
     /// # Errors
@@ -116,6 +116,7 @@ impl Rerun<'_> {
         }
         let mut base = read_file("the original job", &to_job_file(original).to_string())?;
         (base.dependencies, base.conditions, base.begin, base.held) = (None, None, None, None);
+        base.project.rebuild = None;
         self.select_tasks(&mut base, &mut changes);
         forget_derived(&mut base, original);
         if let Some(name) = changes.env.keys().find(|name| base.sweep.contains_key(*name)) {
@@ -126,7 +127,7 @@ impl Rerun<'_> {
             base.env.remove(SCRIPT);
         }
         if has_new_files {
-            base.remote.files = None;
+            (base.remote.files, base.remote.file_times) = (None, None);
             (base.project.history, base.project.left_out) = (None, Vec::new());
             (base.project.commit, base.project.dirty, base.project.min_cuda) = (None, None, None);
         }
@@ -147,6 +148,21 @@ impl Rerun<'_> {
         }
         spec.batch.clone_from(&original.batch);
         Ok(())
+    }
+
+    /// Gives `spec` the packages of the original, whose ID is `job`, unless its `--resolve-at` is another.
+    #[doc(hidden)]
+    pub fn keep_packages(self, job: JobId, spec: &mut JobSpec) {
+        let original = self.original.project().environment.as_ref().and_then(|it| it.resolve_at);
+        let environment = spec.project.as_mut().and_then(|it| it.environment.as_mut());
+        let Some((environment, original)) = environment.zip(original) else { return };
+        // A job file has the time without its milliseconds.
+        if environment
+            .resolve_at
+            .is_some_and(|it| [original.0, original.0 / 1000 * 1000].contains(&it.0))
+        {
+            (environment.resolve_at, environment.rerun_of) = (Some(original), Some(job));
+        }
     }
 
     fn select_tasks(self, base: &mut Draft, changes: &mut Draft) {

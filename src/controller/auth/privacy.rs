@@ -97,8 +97,9 @@ fn redact(reply: &mut Reply, user: &UserName) {
     }
 }
 
-fn redact_job(JobDetail { job, spec, task_list, .. }: &mut JobDetail) {
+fn redact_job(JobDetail { job, spec, task_list, packages, .. }: &mut JobDetail) {
     spec.redact();
+    packages.clear();
     redact_summary(job);
     task_list.iter_mut().for_each(redact_task);
 }

@@ -25,6 +25,7 @@ mod membership;
 mod metrics;
 mod node;
 mod pack;
+mod packages;
 mod peers;
 mod private_files;
 mod quorum;

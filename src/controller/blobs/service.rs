@@ -16,6 +16,7 @@ use super::{
     membership::{Handover, voters_after},
     metrics::StorageMetrics,
     node::Node,
+    packages::Resolvers,
     peers::Peers,
     quorum::{self, Quorum},
     shared_datasets::SharedDatasets,
@@ -39,9 +40,11 @@ use drigs_client::api::{
 use drigs_client::rpc::{
     account::current_user, blob::PeerClient, connector::Connector, dialer::Dialer,
 };
+use drigs_core::level::BUILDS_LEVEL;
 use drigs_core::model::{
     AttemptId, BlobChange, BlobCommit, BlobHash, BlobKey, BlobKind, BlobRef, Downloads, Epoch,
-    GangCommit, LateUpload, NodeTree, Problem, Role, Sort as _, TreeRef, UserName, WorkerId,
+    GangCommit, LateUpload, NodeTree, PackageList, Problem, Role, Sort as _, TreeRef, UserName,
+    WorkerId,
 };
 use drigs_core::scheduler::preparation;
 use drigs_core::state::{Command, State};
@@ -59,6 +62,7 @@ struct Service {
     granted: GrantedTrees,
     shared: SharedDatasets,
     boards: Boards,
+    resolvers: Resolvers,
     /// The user who owns an upload if the caller authenticated with the cluster secret and named no user.
     default_user: UserName,
 }
@@ -99,6 +103,7 @@ impl Storage {
             granted: GrantedTrees::default(),
             shared: SharedDatasets::default(),
             boards: Boards::default(),
+            resolvers: Resolvers::default(),
             default_user: current_user(),
         };
         Storage(Some(Arc::new(service)))
@@ -277,6 +282,13 @@ impl Service {
                 principal.require_acts_for(exchange.worker)?;
                 self.send(peers.leader()?, Operation::Exchange(exchange)).await
             }
+            Request::Packages(query) => {
+                principal.require_acts_for(query.worker)?;
+                // An older leader could not decode the operation.
+                let level = peers.replica.raft.read(|state| state.counters.feature_level);
+                drigs_client::api::level::check("this request", BUILDS_LEVEL, level)?;
+                self.send(peers.leader()?, Operation::Packages(query)).await
+            }
             Request::Downloads { worker, attempt } => {
                 principal.require_acts_for(worker)?;
                 let (worker, ..) = self.assignment(worker, attempt).await?;
@@ -316,6 +328,13 @@ impl Service {
             }
             Operation::CommitGang(commit) => self.commit_gang(commit).boxed().await?,
             Operation::Exchange(exchange) => self.exchange(exchange).boxed().await?,
+            Operation::Packages(query) => {
+                peers.own_term()?;
+                let (worker, ..) = self.assignment(query.worker, query.attempt).await?;
+                Response::Packages(
+                    self.resolvers.answer(&peers.replica, worker, query).boxed().await?,
+                )
+            }
             Operation::Status => {
                 Response::Status { controllers: vec![self.maintenance.status().await] }
             }
@@ -616,6 +635,10 @@ fn check_limits(request: &Request) -> Result<(), ApiError> {
                 && chunks.iter().map(bytes::Bytes::len).sum::<usize>() <= MAX_PUT_BYTES
         }
         Request::Exchange(exchange) => exchange.note.len() <= MAX_NOTE_BYTES,
+        Request::Packages(query) => {
+            query.key.len() + query.proposal.as_ref().map_or(0, PackageList::size)
+                <= PackageList::MAX_BYTES
+        }
         Request::CommitGang(commit) => commit.roots.len() <= MAX_BATCH_CHUNKS,
         _ => true,
     };

@@ -44,6 +44,8 @@ pub(super) struct Binary(Vec<u8>);
 pub(super) struct Uploaded {
     /// The value for a job's `files_handle`. It works only for the same user, and expires if no job uses it.
     handle: String,
+    /// The value for the same job's `files_times`, with which the files keep their modification times.
+    times: String,
     /// Number of files, directories and symbolic links.
     entries: u64,
     size_bytes: u64,
@@ -84,12 +86,14 @@ pub(super) async fn upload(
             );
             return Err(blob::Error::Refused(message));
         }
-        blob::read_tar(&mut start.as_slice().chain(&mut reader), limits, sink)?;
-        io::copy(&mut reader.take(MAX_PADDING), &mut io::sink()).map_err(unreadable)
+        let times =
+            blob::read_tar_with_times(&mut start.as_slice().chain(&mut reader), limits, sink)?;
+        io::copy(&mut reader.take(MAX_PADDING), &mut io::sink()).map_err(unreadable).map(|_| times)
     });
-    let (summary, _) = blob::run_with(feed, uploading).await?;
+    let (summary, times) = blob::run_with(feed, uploading).await?;
     let uploaded = Uploaded {
         handle: TreeRef { root: summary.root, size: Bytes(summary.size) }.to_string(),
+        times: times.upload(&store).await?.to_string(),
         entries: summary.entries,
         size_bytes: summary.size,
         new_bytes: progress.sent(),

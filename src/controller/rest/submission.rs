@@ -223,6 +223,7 @@ pub(super) async fn rerun(
     }
     let mut spec = draft.finish(&context()).map_err(invalid)?;
     rerun.complete(&mut spec).map_err(invalid)?;
+    rerun.keep_packages(target.job(), &mut spec);
     if resume {
         let choices = drigs_core::model::ResumeOutput { attempt, prefers_upload: prefer_upload };
         warnings.extend(stored.resume_with(rerun, choices, &mut spec)?);

@@ -147,6 +147,8 @@ struct ShortJob {
     sleep: Option<Arc<Sleep>>,
     #[serde(default, skip_serializing_if = "is_default")]
     output: Option<Arc<OutputState>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    packages: Option<Arc<Vec<drigs_core::model::PackageList>>>,
 }
 
 mod shared_spec {

@@ -315,6 +315,9 @@ fn leader() -> impl Strategy<Value = Command> {
             .prop_map(|(attempt, worker, barrier, paused_for)| Command::SetProgress {
                 attempt, worker, progress: drigs_core::model::Progress { barrier, paused_for }
             }),
+        2 => (attempt_id(), "[ab]", "[12]").prop_map(|(attempt, key, line)| Command::RecordPackages {
+            attempt, list: drigs_core::model::PackageList { key, lines: vec![line], is_fallback: false }
+        }),
         1 => (attempt_id(), worker_id()).prop_map(|(attempt, worker)| Command::RecordExpiry { attempt, worker }),
         1 => (attempt_id(), worker_id()).prop_map(|(attempt, worker)| Command::RecordDeletion { attempt, worker }),
         3 => (attempt_id(), worker_id()).prop_map(|(attempt, worker)| Command::ReleasePart { attempt, worker, epoch: Epoch(1) }),

@@ -83,6 +83,7 @@ pub use self::jobs::files::Files;
 pub use self::jobs::host_paths::{HostPaths, MissingPaths};
 pub use self::jobs::job::{FirstFailure, GpuFaults, Hold, Job};
 pub use self::jobs::key::IdempotencyKey;
+pub use self::jobs::packages::PackageList;
 pub use self::jobs::project::{
     DependencyFormat, Environment, GitHistory, GitState, GitTag, LockTool, PackageManager, Project,
 };

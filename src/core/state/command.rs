@@ -125,6 +125,12 @@ pub enum Command {
         worker: WorkerId,
         progress: crate::model::Progress,
     },
+    /// Records the packages that a running attempt has resolved for its job. The first list with each key stays.
+    #[doc(hidden)]
+    RecordPackages {
+        attempt: AttemptId,
+        list: crate::model::PackageList,
+    },
     /// Records that a worker has deleted output files of a finished attempt that had filled its disk.
     #[doc(hidden)]
     RecordDeletion {
@@ -416,6 +422,7 @@ impl Command {
             Command::ReleasePart { .. } => OVERLAP_LEVEL,
             Command::SetStage { .. } | Command::RecordDeletion { .. } => STAGES_LEVEL,
             Command::SetProgress { .. } => crate::level::COORDINATED_GANGS,
+            Command::RecordPackages { .. } => crate::level::BUILDS_LEVEL,
             Command::SetReader { .. } => RESUME_AND_GRANTS,
             Command::RecordExpiry { .. } => EXPIRY_EVENTS,
             Command::CancelInStates { .. } => CANCEL_BY_STATE,
@@ -469,6 +476,12 @@ pub fn spec_level(spec: &JobSpec) -> u32 {
         (crate::level::OUTPUT_FILES_LEVEL, spec.remote().discard_output || spec.remote().resumable),
         (crate::level::OUTPUT_FILES_LEVEL, spec.remote().resume_output.is_some()),
         (crate::level::OUTPUT_FILES_LEVEL, !spec.project().added_files.is_empty()),
+        (crate::level::BUILDS_LEVEL, spec.project().has_build_options()),
+        (crate::level::BUILDS_LEVEL, spec.remote().file_times.is_some()),
+        (
+            crate::level::BUILDS_LEVEL,
+            spec.project().environment.iter().any(|it| it.rerun_of.is_some()),
+        ),
         (SUBMODULES_LEVEL, spec.project().has_submodules()),
         (
             ENVIRONMENTS_LEVEL,

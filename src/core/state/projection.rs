@@ -176,6 +176,7 @@ impl State {
             | Command::ReleasePart { .. }
             | Command::SetStage { .. }
             | Command::SetProgress { .. }
+            | Command::RecordPackages { .. }
             | Command::RecordWarning { .. }
             | Command::RecordSilence { .. }
             | Command::GiveUpAttempt { .. }

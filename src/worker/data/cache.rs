@@ -39,6 +39,8 @@ pub enum Kind {
     Users,
     Datasets,
     Images,
+    /// The users' directories [in `/tmp`](in_tmp).
+    InTmp,
 }
 
 /// The sizes beyond which entries that are not in use are evicted.
@@ -133,12 +135,12 @@ impl Entry {
         let _ = File::open(self.sibling(LOCK)).and_then(|it| it.set_modified(SystemTime::now()));
     }
 
-    fn used_at(&self) -> SystemTime {
+    pub fn used_at(&self) -> SystemTime {
         modified(&self.sibling(LOCK)).unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
     /// Returns the exclusive lock of an entry that is not in use.
-    fn lock_if_idle(&self) -> Option<File> {
+    pub fn lock_if_idle(&self) -> Option<File> {
         open(&self.sibling(LOCK)).ok().filter(|it| it.try_lock().is_ok())
     }
 
@@ -153,7 +155,7 @@ impl Entry {
     pub fn is_obsolete(&self) -> bool {
         let parent = self.0.with_file_name("");
         let is_old = |(key, version)| newest_in(&parent, key).is_some_and(|it| it != version);
-        !parent.ends_with(USERS)
+        !self.is_users()
             && (self.completed_at().is_none()
                 || self.0.join(DELETED).exists()
                 || self.image().filter(|_| parent.ends_with(IMAGES)).is_some_and(is_old))
@@ -162,8 +164,7 @@ impl Entry {
     /// Returns the disk usage in bytes. It is measured again only if the entry may have changed.
     pub fn size(&self) -> u64 {
         // A user can create any file in their own cache.
-        let completed_at =
-            self.completed_at().filter(|_| !self.0.with_file_name("").ends_with(USERS));
+        let completed_at = self.completed_at().filter(|_| !self.is_users());
         let changed_at = completed_at.unwrap_or_else(|| self.used_at());
         let record = self.sibling(SIZE);
         let is_current = modified(&record).is_some_and(|at| at >= changed_at);
@@ -175,10 +176,21 @@ impl Entry {
         })
     }
 
+    fn is_users(&self) -> bool {
+        self.0
+            .parent()
+            .is_some_and(|it| it.as_os_str().as_encoded_bytes().ends_with(USERS.as_bytes()))
+    }
+
+    /// Returns a new path beside the entry. [`list`] deletes what is left there.
+    pub fn trash(&self) -> PathBuf {
+        self.0.with_file_name(format!("{TRASH}{:x}", rand::random::<u64>()))
+    }
+
     /// Deletes the entry, unless it is in use. Returns whether it did.
     pub fn evict(&self) -> bool {
         let Some(lock) = self.lock_if_idle() else { return false };
-        let trash = self.0.with_file_name(format!("{TRASH}{:x}", rand::random::<u64>()));
+        let trash = self.trash();
         let moved = fs::rename(&self.0, &trash);
         drop(lock);
         match moved.and_then(|()| remove_tree(&trash)) {
@@ -187,6 +199,21 @@ impl Entry {
         }
         !self.0.exists()
     }
+}
+
+/// Returns the directory in `/tmp` for the entries that must be there.
+pub fn in_tmp(data: &DataDir) -> PathBuf {
+    let hash = blake3::hash(data.root().as_os_str().as_encoded_bytes()).to_hex();
+    PathBuf::from(format!("/tmp/drigs-{hash:.8}-{USERS}"))
+}
+
+/// Whether `path` is a directory in which only this account can create files. Anyone can take a name in `/tmp`.
+pub fn is_own_dir(path: &Path) -> bool {
+    let is_own = |it: fs::Metadata| {
+        it.is_dir() && it.uid() == rustix::process::geteuid().as_raw() && it.mode() & 0o022 == 0
+    };
+    // A final slash would follow a link.
+    path.components().as_path().symlink_metadata().is_ok_and(is_own)
 }
 
 /// Syncs the file system of `dir`. Call it before marking the files there as complete, or a power cut can keep only the mark.
@@ -219,9 +246,7 @@ pub fn remove_user(data: &DataDir, user: &UserName, uid: Option<u32>) -> io::Res
             remove_tree(&entry.sibling(OWNER))?;
         }
     }
-    let packages = Entry::of_user(data, user);
-    remove_tree(super::compile_caches::beside(&packages).path())?;
-    remove_tree(packages.path())
+    remove_tree(Entry::of_user(data, user).path())
 }
 
 /// Returns the version of the image `key` that was completed last.
@@ -241,8 +266,14 @@ fn newest_in(images: &Path, key: &str) -> Option<String> {
 
 /// Returns the entries of one kind, and finishes interrupted evictions. Blocks.
 pub fn list(data: &DataDir, kind: Kind) -> Vec<Entry> {
-    let (mut entries, parent) = (Vec::new(), [USERS, DATASETS, IMAGES][kind as usize]);
-    for found in fs::read_dir(data.root().join(parent)).into_iter().flatten().flatten() {
+    let parent = match kind {
+        Kind::Users => Some(data.root().join(USERS)),
+        Kind::Datasets => Some(data.root().join(DATASETS)),
+        Kind::Images => Some(data.root().join(IMAGES)),
+        Kind::InTmp => Some(in_tmp(data)).filter(|it| is_own_dir(it)),
+    };
+    let mut entries = Vec::new();
+    for found in parent.into_iter().flat_map(fs::read_dir).flatten().flatten() {
         if found.file_name().as_encoded_bytes().starts_with(TRASH.as_bytes()) {
             // The next pass tries again.
             let _ = remove_tree(&found.path());

@@ -13,19 +13,20 @@ use std::{
 };
 
 use rustix::{
-    fs::{AtFlags, CWD, Mode, OFlags, StatVfsMountFlags, linkat, statvfs, symlinkat},
+    fs::{AtFlags, CWD, Mode, OFlags, linkat, statvfs, symlinkat},
     process::{fchdir, geteuid},
     thread::{LinkNameSpaceType, move_into_link_name_space},
 };
 
 use super::script::Script;
-use crate::data::attempt_dir::{AttemptDir, DataDir, Launch, TMP_LINK, create_owned_dir};
-use crate::data::compile_caches;
+use crate::data::attempt_dir::{AttemptDir, DataDir, Launch, TMP_LINK};
+use crate::data::compile_caches::{self, Slot};
 use crate::data::settings::setup::Entry;
 use crate::system::{
     env::{DEFAULT_MPS_SOCKET, MPS, TMPDIR},
     sys,
 };
+use drigs_client::api::step::is_compile_cache;
 
 /// A mount namespace with its own `/dev/shm`. The shim itself is in it, so that all ranks, steps and sessions share it, and the kernel
 /// frees the memory even if the shim is killed.
@@ -124,18 +125,30 @@ pub fn create_tmp(dir: &AttemptDir, launch: &mut Launch) -> io::Result<()> {
     launch.account.as_ref().map_or(Ok(()), |it| lchown(&path, Some(it.uid), Some(it.gid)))
 }
 
-/// Sets the variables of the [`compile_caches`], and returns the lock that keeps those from being evicted. If they cannot be used, as on
-/// a full disk, the job still starts, and its compilers use their own defaults.
-pub fn open_compile_caches(launch: &mut Launch) -> Option<File> {
-    let (entry, variables) = launch.dirs.as_ref()?.compiled.as_ref()?;
-    launch.env.retain(|_, value| !compile_caches::is_default(value));
-    let (lock, dir) = (entry.hold().ok()?, entry.path());
-    create_owned_dir(dir, launch.account.as_ref()).ok()?;
-    statvfs(dir).ok().filter(|it| !it.f_flag.contains(StatVfsMountFlags::NOEXEC))?;
-    // Apptainer passes variables into a container that the job starts itself.
-    let bind = (String::from("APPTAINER_BINDPATH"), dir.display().to_string());
-    for (name, value) in variables.clone().into_iter().chain([bind]) {
-        launch.env.entry(name).or_insert(value);
+/// Takes a slot of the [`compile_caches`], and sets their variables. If that fails, as on a full disk, a job outside a container still
+/// starts, and its compilers use their own defaults.
+pub fn open_compile_caches(
+    dir: &AttemptDir,
+    launch: &mut Launch,
+    boot_id: &str,
+) -> io::Result<Option<Slot>> {
+    let (fresh_for, is_contained) = (launch.fresh_for(), launch.is_contained());
+    let Some(dirs) = launch.dirs.as_mut() else { return Ok(None) };
+    let Some((base, variables)) = dirs.compiled.take() else { return Ok(None) };
+    let slot = Slot::take(&base, dirs.account.as_ref(), boot_id, fresh_for.as_deref());
+    if is_contained {
+        let slot = slot?;
+        return symlink(slot.entry.path(), dir.path().join(compile_caches::LINK))
+            .map(|()| Some(slot));
+    }
+    launch.env.retain(|_, value| !is_compile_cache(value));
+    let Ok(slot) = slot else { return Ok(None) };
+    let entry = &slot.entry;
+    dirs.compiled = Some((entry.clone(), Default::default()));
+    for (name, value) in variables {
+        let path = compile_caches::in_slot(&value, &base, entry)
+            .map_or(value, |it| it.display().to_string());
+        launch.env.entry(name).or_insert(path);
     }
     // Inductor keeps its precompiled headers at its default path, whatever its variable says.
     let user = ["LOGNAME", "USER"].iter().find_map(|it| launch.env.get(*it).cloned());
@@ -147,7 +160,7 @@ pub fn open_compile_caches(launch: &mut Launch) -> Option<File> {
         let _ = rustix::fs::open(&launch.env[TMPDIR], flags, Mode::empty())
             .and_then(|tmp| link_to(entry, &tmp, &format!("torchinductor_{name}")));
     }
-    Some(lock)
+    Ok(Some(slot))
 }
 
 /// Creates a symbolic link to `entry` in `dir`. On the same disk, all attempts share one inode for it, because short tasks spend much

@@ -21,7 +21,7 @@ use rustix::{
 use serde::{Deserialize, Serialize};
 
 use super::apptainer::{self, Invocation};
-use super::setup::{SetupError, datasets, images, overlay::Mounter, shell, volumes};
+use super::setup::{SetupError, datasets, helper::Helper, images, shell, volumes};
 use super::{activate::activate, gate::Waiter, script::Script};
 use crate::data::attempt_dir::{Ended, Exit, Launch, create_owned_dir};
 use crate::data::settings::apptainer::Image;
@@ -90,7 +90,7 @@ enum Fault {
 struct Provided {
     /// The image of the job's Apptainer container.
     image: Option<Image>,
-    mounter: Option<Mounter>,
+    helper: Option<Helper>,
 }
 
 /// A step in starting the job's process, used to report where the start failed.
@@ -471,21 +471,17 @@ fn begin_setup(
     let renamed = rustix::thread::set_name(c"drigs-setup").map_err(io::Error::from);
     renamed.and_then(|()| die_with_parent(shim)).map_err(|error| (Step::Prepare, error))?;
     let account = dirs.account.as_ref();
-    let mounter = launch
-        .setup
-        .as_ref()
-        .filter(|it| it.is_pending())
-        .and_then(|it| Mounter::start(proof, &it.dir));
+    let helper = Helper::start(proof, launch).map_err(|error| (Step::Prepare, error))?;
     let datasets = launch.setup.as_ref().map_or(&[][..], |setup| &setup.datasets);
     datasets::provide(proof, datasets, account, launch.is_contained()).map_err(setup_error)?;
     let Some((settings, instance)) = launch.instance() else {
-        return Ok(Provided { image: None, mounter });
+        return Ok(Provided { image: None, helper });
     };
     create_owned_dir(&settings.scratch, account).map_err(|error| (Step::Prepare, error))?;
     let image =
         images::provide(proof, launch, settings, &instance.container).map_err(setup_error)?;
     apptainer::check_host(&instance.container).map_err(setup_error)?;
-    Ok(Provided { image: Some(image), mounter })
+    Ok(Provided { image: Some(image), helper })
 }
 
 fn setup_error(error: impl Into<SetupError>) -> StepError {
@@ -529,7 +525,7 @@ fn become_job(
 /// puts Apptainer in front of the command.
 fn resolve(
     launch: &Launch,
-    Provided { image, mounter }: Provided,
+    Provided { image, helper }: Provided,
     notices: &mut Vec<String>,
 ) -> Result<Launch, StepError> {
     let mut resolved = launch.clone();
@@ -541,7 +537,7 @@ fn resolve(
     notices.extend(activate(&mut resolved.env));
     crate::system::nccl::apply_user_file(&mut resolved.env);
     if let Some(setup) = &launch.setup {
-        setup.build(&mut resolved, mounter).map_err(setup_error)?;
+        setup.build(&mut resolved, helper).map_err(setup_error)?;
     }
     resolved.env.remove(SCRIPT);
     if let Some(script) = Script::of(launch) {

@@ -103,6 +103,7 @@ pub struct Shim {
     _env_file: Option<File>,
     /// The locks that keep the job's caches and temporary directories from being deleted.
     locks: Vec<File>,
+    compiled: Option<crate::data::compile_caches::Slot>,
     results: Follower,
     limits: Limits,
     progress: ProgressSender,
@@ -145,7 +146,7 @@ impl Shim {
         launch.groups.iter().try_for_each(Group::create).map_err(StartError::group)?;
         let mut locks = setup::open(dir, &launch)?;
         scratch::create_tmp(dir, &mut launch).map_err(StartError::runtime_dir)?;
-        locks.extend(scratch::open_compile_caches(&mut launch));
+        let compiled = scratch::open_compile_caches(dir, &mut launch, boot_id)?;
         let own_limit = OwnLimit::watch(&launch);
         let oom_kills = OomKills::watch(launch.groups.iter().map(|group| &*group.path), started);
         let signals = sys::signal_fd()?;
@@ -173,6 +174,7 @@ impl Shim {
             inbox,
             tracker: Tracker::new(&launch, started),
             locks,
+            compiled,
             results: Follower::new(masker),
             limits: Limits::new(limits::Settings::of(&launch), started),
             progress: ProgressSender::default(),
@@ -473,7 +475,7 @@ impl Shim {
         self.members
             .finish_output(&self.stop_message().unwrap_or_default(), self.stopped.is_some());
         start::remove_temporary_files(proof, &self.launch);
-        setup::close(&self.launch);
+        setup::close(&self.launch, self.compiled.take(), self.exit.as_ref());
         self.read_results();
         if let Err(error) = reuse.shared_memory.finish(&self.launch) {
             print_stderr(format_args!(

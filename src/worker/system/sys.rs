@@ -207,6 +207,16 @@ pub(crate) fn mount_overlay(path: &std::path::Path, options: &str) -> io::Result
     mount_new(c"overlay", &CString::new(path.as_os_str().as_encoded_bytes())?, options)
 }
 
+/// Returns the version of the system's glibc, or the empty string with another C library.
+pub(crate) fn libc_version() -> String {
+    /// `_CS_GNU_LIBC_VERSION`.
+    const NAME: libc::c_int = 2;
+    let mut text = [0u8; 64];
+    // SAFETY: the call writes at most the length that it gets.
+    unsafe { libc::confstr(NAME, text.as_mut_ptr().cast(), text.len()) };
+    CStr::from_bytes_until_nul(&text).unwrap_or_default().to_string_lossy().into_owned()
+}
+
 /// Fails unless `path` is a mount point.
 pub(crate) fn unmount(path: &std::path::Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_encoded_bytes())?;

@@ -20,7 +20,7 @@ use drigs_core::model::{
 /// printed.
 const SUMMARIZED: &str = "name queue nodes time_limit execution.entrypoint execution.env execution.working_dir \
     runtime.container_image resources.cpus resources.memory_bytes resources.gpus resources.gpu resources.gpu_memory_bytes \
-    resources.gpu_sharing resources.min_compute_capability files_handle";
+    resources.gpu_sharing resources.min_compute_capability files_handle files_times";
 
 /// The output of a dry run: the controller's response and the job's final settings. Omits the values of environment variables.
 #[derive(Serialize)]

@@ -248,7 +248,7 @@ impl Upload {
             api.submit(SubmitRequest { dry_run: true, ..request.clone() }).await?;
         }
         match self.upload(request, limit, session).await {
-            Ok(tree) => request.spec.remote_mut().files = Some(tree),
+            Ok(()) => {}
             Err(blob::Error::Store(error)) if is_full(&error) => {
                 return self.fall_back(error.into(), request, session);
             }
@@ -280,30 +280,32 @@ impl Upload {
         if request.spec.files.is_none() {
             return self.inline(&mut request.spec).unwrap_or(false);
         }
-        let Ok(tree) = self.upload(request, self.size, session).await else { return false };
-        request.spec.files = None;
-        request.spec.remote_mut().files = Some(tree);
-        true
+        self.upload(request, self.size, session).await.is_ok()
     }
 
+    /// Stores the files, and makes `request` refer to them.
     async fn upload(
         &self,
-        request: &SubmitRequest,
+        request: &mut SubmitRequest,
         limit: Bytes,
         session: &mut Session<'_>,
-    ) -> blob::Result<TreeRef> {
+    ) -> blob::Result<()> {
         let store = session.api.blobs().chunks(Scope::User(Some(request.user.clone())));
         let (selection, counts) = (self.selection.clone(), Progress::default());
         let uploading = send::upload(selection, &self.directory, limit, &store, &counts);
         let screen = &mut session.screen;
-        let (summary, walked) =
+        let (summary, walked, times) =
             progress::show(screen, "uploading", Some(self.size.0), &|| counts.done(), uploading)
                 .await?;
         screen.warn(walked.changed.iter().chain(&walked.skipped));
         if self.size > Files::MAX_SIZE {
             screen.note(format!("uploaded {} of files; sent {}", self.size, Bytes(counts.sent())));
         }
-        Ok(TreeRef { root: summary.root, size: Bytes(summary.size) })
+        let (files, remote) =
+            (TreeRef { root: summary.root, size: Bytes(summary.size) }, request.spec.remote_mut());
+        (remote.files, remote.file_times) = (Some(files), Some(times));
+        request.spec.files = None;
+        Ok(())
     }
 
     /// Checks that the paths and symbolic links to upload are allowed, without reading any file's contents.
@@ -376,7 +378,7 @@ impl Upload {
             return Err(problem);
         }
         session.screen.note(format!(
-            "drigs: warning: {}. The files are embedded in the job spec instead, which works only up to {} compressed",
+            "drigs: warning: {}. The files are embedded in the job spec instead, which works only up to {} compressed and does not keep their times",
             problem.message,
             Files::MAX_SIZE
         ));
@@ -388,7 +390,8 @@ impl Upload {
         let packed = spec::files::pack_if_small(&self.selection);
         let Some(files) = packed.map_err(|error| self.span.error(error))? else { return Ok(false) };
         spec.files = Some(Box::new(files));
-        spec.remote_mut().files = None;
+        let remote = spec.remote_mut();
+        (remote.files, remote.file_times) = (None, None);
         spec.remote.take_if(|remote| **remote == Remote::default());
         Ok(true)
     }

@@ -133,7 +133,7 @@ impl Job {
                 ),
             }
         }
-        env.retain(|name, _| !name.is_empty() && !is_node_specific(name));
+        env.retain(|name, value| !name.is_empty() && !is_node_specific(name, value));
         (env, self.shares_environment && (self.relation == Relation::Inside || !is_all))
     }
 

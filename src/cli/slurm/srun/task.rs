@@ -66,8 +66,9 @@ pub struct OutputFile {
 }
 
 /// Whether a variable describes one node of the job, so that a task must have its own node's value.
-pub fn is_node_specific(name: &str) -> bool {
+pub fn is_node_specific(name: &str, value: &str) -> bool {
     name.starts_with("DRIGS_")
+        || drigs_client::api::step::is_compile_cache(value)
         || name == "CUDA_MPS_PINNED_DEVICE_MEM_LIMIT"
         || GPU_LISTS.iter().any(|(list, _)| *list == name)
 }
@@ -166,12 +167,13 @@ impl OutputFile {
 }
 
 fn environment(settings: &Settings) -> BTreeMap<OsString, OsString> {
-    let is_kept = |name: &str| match name.starts_with(PRIVATE_PREFIX) {
+    let is_kept = |name: &str, value: &str| match name.starts_with(PRIVATE_PREFIX) {
         true => name == LOCAL_SOCKET,
-        false => !settings.replaces_env || is_node_specific(name) || BASIC.contains(&name),
+        false => !settings.replaces_env || is_node_specific(name, value) || BASIC.contains(&name),
     };
-    let mut env =
-        std::env::vars_os().filter(|(name, _)| is_kept(&name.to_string_lossy())).into_map();
+    let mut env = std::env::vars_os()
+        .filter(|(name, value)| is_kept(&name.to_string_lossy(), &value.to_string_lossy()))
+        .into_map();
     let is_wrapped = |name: &OsString| {
         let index = name.to_str().and_then(|name| name.strip_prefix(PRIVATE_PREFIX));
         index.is_some_and(|index| index.parse::<usize>().is_ok())

@@ -17,6 +17,7 @@ use super::gang::{Board, Exchange, GangRoots};
 use super::messages::{
     Commit, Request, Response, Scope, StorageStatus, unexpected_response, unsupported,
 };
+use super::packages::{PackageAnswer, PackageQuery};
 use crate::api::error::ApiError;
 use drigs_core::model::{AttemptId, BlobHash, Downloads};
 
@@ -91,6 +92,14 @@ impl Blobs {
     pub fn exchange(&self, exchange: Exchange) -> Pending<Board> {
         self.query(Request::Exchange(exchange), |response| match response {
             Response::Board(board) => Some(board),
+            _ => None,
+        })
+    }
+
+    #[doc(hidden)]
+    pub fn packages(&self, query: PackageQuery) -> Pending<PackageAnswer> {
+        self.query(Request::Packages(query), |response| match response {
+            Response::Packages(answer) => Some(answer),
             _ => None,
         })
     }

@@ -6,6 +6,7 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use super::gang::{Board, Exchange, GangRoots};
+use super::packages::{PackageAnswer, PackageQuery};
 use crate::api::error::{ApiError, ErrorKind, ErrorReason};
 use drigs_core::model::{AttemptId, BlobHash, BlobKind, Bytes, Downloads, JobId, UserName};
 
@@ -89,6 +90,7 @@ pub enum Request {
     Exchange(Exchange),
     CommitPart(Commit),
     CommitGang(GangRoots),
+    Packages(PackageQuery),
 }
 
 /// A blob storage request from one controller to another.
@@ -141,6 +143,7 @@ pub enum Operation {
     Exchange(Exchange),
     CommitPart(Commit),
     CommitGang(GangRoots),
+    Packages(PackageQuery),
 }
 
 /// How to protect a stored chunk from garbage collection while no job refers to it.
@@ -170,6 +173,7 @@ pub enum Response {
     },
     LogIndex(u64),
     Board(Board),
+    Packages(PackageAnswer),
 }
 
 /// Whether `error` means that an upload was refused because of a size limit or too little free disk space.

@@ -5,6 +5,7 @@ mod handle;
 #[cfg(any(test, feature = "testing", fuzzing))]
 mod memory;
 mod messages;
+mod packages;
 
 pub use self::gang::{Board, Exchange, GangRoots, MAX_NOTE_BYTES, NodeRoot, Peer};
 pub use self::handle::{Blobs, ChunkStore};
@@ -19,3 +20,4 @@ pub use self::messages::{
     Commit, MAX_BATCH_BYTES, MAX_BATCH_CHUNKS, MAX_CHUNK_SIZE, Scope, StorageStatus, is_full,
     is_incomplete, lacks_room, over_quota,
 };
+pub use self::packages::{PackageAnswer, PackageQuery};

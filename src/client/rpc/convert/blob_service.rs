@@ -1,8 +1,8 @@
 //! Protobuf conversions for the messages in `blob.proto`, which upload and download job files.
 
 use crate::api::blob::{
-    Board, ChunkHold, Commit, Exchange, GangRoots, NodeRoot, Operation, Peer, PeerRequest, Request,
-    Response, Scope, StorageStatus,
+    Board, ChunkHold, Commit, Exchange, GangRoots, NodeRoot, Operation, PackageAnswer,
+    PackageQuery, Peer, PeerRequest, Request, Response, Scope, StorageStatus,
 };
 use crate::rpc::{
     convert::wire::{Malformed, Wire},
@@ -34,6 +34,8 @@ message!(Board <=> GangBoard { peers, snapshot, snapshot_sequence, artifacts_seq
 message!(Peer <=> GangPeer { note, has_ended, has_succeeded, checkpoint_part, artifacts_part, age: age_ms });
 message!(NodeRoot <=> NodeRoot { node, root });
 message!(GangRoots <=> GangRoots { worker, attempt, kind, roots, sequence });
+message!(PackageQuery <=> PackageQuery { worker, attempt, key, proposal });
+message!(PackageAnswer <=> PackageAnswer { list, last, must_wait });
 
 oneof!(Request <=> blob_request::Kind {
     Missing { scope, hashes },
@@ -47,6 +49,7 @@ oneof!(Request <=> blob_request::Kind {
     Exchange(exchange),
     CommitPart(commit),
     CommitGang(commit),
+    Packages(query),
 });
 wrapper!(Request => BlobRequest.kind);
 
@@ -58,6 +61,7 @@ oneof!(Response <=> blob_response::Kind {
     Status { controllers },
     LogIndex(index),
     Board(board),
+    Packages(answer),
 });
 wrapper!(Response => BlobResponse.kind);
 message!(StorageStatus <=> StorageStatus {
@@ -79,5 +83,6 @@ oneof!(Operation <=> blob_peer_request::Operation {
     Exchange(exchange),
     CommitPart(commit),
     CommitGang(commit),
+    Packages(query),
 });
 message!(PeerRequest <=> BlobPeerRequest { cluster_id, to, location, operation });

@@ -259,7 +259,7 @@ enumeration!(WaitReason {
 });
 message!((JobId, Consistency) <=> GetJobRequest { job where is_set, stale });
 message!(JobDetail <=> JobDetail {
-    job, spec, waits_for, held_by, task_list, at,
+    job, spec, waits_for, held_by, task_list, packages, at,
     expires_at: expires_at_ms,
 });
 message!(TaskFilter + Consistency <=> ListTasksRequest {

@@ -68,6 +68,7 @@ oneof!(Command <=> command::Kind {
     ReleasePart { attempt, worker, epoch },
     SetStage { attempt, worker, stage },
     SetProgress { attempt, worker, progress },
+    RecordPackages { attempt, list },
     RecordExpiry { attempt, worker },
     RecordDeletion { attempt, worker },
     DropRunLease { attempt, worker },

@@ -137,6 +137,7 @@ fn name_of(command: &Command) -> &'static str {
         Command::ReleasePart { .. } => "release_part",
         Command::SetStage { .. } => "set_stage",
         Command::SetProgress { .. } => "set_progress",
+        Command::RecordPackages { .. } => "record_packages",
         Command::RecordExpiry { .. } => "record_expiry",
         Command::RecordDeletion { .. } => "record_deletion",
         Command::DropRunLease { .. } => "drop_run_lease",

@@ -5,11 +5,13 @@ use crate::api::{Consistency, SecretOwner};
 use crate::rpc::proto;
 use drigs_core::model::{
     CudaCode, CudaVersion, Dataset, DatasetChange, DatasetId, DatasetRef, DatasetSource,
-    DatasetUse, Environment, GitHistory, GitState, GitTag, NewDataset, Project, Results,
+    DatasetUse, Environment, GitHistory, GitState, GitTag, NewDataset, PackageList, Project,
+    Results,
 };
 
 message!(Project <=> Project in "project." { environment, setup, datasets, min_cuda, git, left_out, added_files });
-message!(Environment <=> Environment { file, python, extras, with, resolve_at: resolve_at_ms });
+message!(Environment <=> Environment { file, python, extras, with, build_once, rebuild, rerun_of, resolve_at: resolve_at_ms });
+message!(PackageList <=> PackageList { key, lines, is_fallback });
 message!(GitState <=> GitState { commit, dirty, history });
 message!(GitHistory <=> GitHistory { commits, time, abbrev, branch, modified, tags, submodules });
 message!((GitState, String) <=> GitSubmodule { state, path });

@@ -88,6 +88,7 @@ fn every_job_option_has_one_level() {
         // These are the table's hints.
         spec.notify = None;
         spec.take_added_files();
+        spec.remove_build_hints();
         spec.remove_origin_details();
         spec.project.take_if(|it| !it.affects_run());
         let body = encode_call(Call::Submit {

@@ -26,8 +26,9 @@ pub fn list(state: &State, filter: &BlobFilter) -> Result<BlobPage, ApiError> {
     let kinds = BlobKind::ALL
         .into_iter()
         .filter(|it| kind.map_or(*it != BlobKind::Output, |kind| kind == *it));
-    let uploads =
-        kinds.flat_map(of_kind).filter(|(key, _)| !key.is_part() && !key.is_output_copy());
+    let uploads = kinds.flat_map(of_kind).filter(|(key, _)| {
+        !key.is_part() && !key.is_output_copy() && **key != BlobKey::file_times(job)
+    });
     let mut found = uploads.map(|(key, blob)| BlobView { key: *key, blob: blob.clone() });
     let blobs: Vec<BlobView> =
         found.by_ref().take(limit.clamp(1, MAX_PAGE_SIZE) as usize).collect();

@@ -35,8 +35,12 @@ pub struct Changes {
 /// A checked job: the answer without its ID, and what to commit unless it is a dry run.
 type Checked = (Submitted, Option<Box<SubmitJob>>);
 
-fn upload(job: &SubmitJob) -> Option<(UserName, TreeRef)> {
-    job.spec.remote().files.map(|it| (job.user.clone(), it))
+/// The owner of a job's uploaded files, those files, and their times.
+type Upload = (UserName, TreeRef, Option<TreeRef>);
+
+fn upload(job: &SubmitJob) -> Option<Upload> {
+    let remote = job.spec.remote();
+    remote.files.map(|it| (job.user.clone(), it, remote.file_times))
 }
 
 impl Changes {
@@ -163,6 +167,9 @@ impl Changes {
             spec.remote_mut().optional_artifacts = false;
             warning = Some(drigs_client::api::level::REQUIRED_ARTIFACTS.to_owned());
         }
+        if level < drigs_core::level::BUILDS_LEVEL {
+            spec.remove_build_hints();
+        }
         if level < OUTPUT_FILES_LEVEL {
             spec.take_added_files();
         }
@@ -184,21 +191,25 @@ impl Changes {
     async fn commit_jobs(
         &self,
         jobs: impl IntoIterator<Item = Box<SubmitJob>>,
-        files: Option<(UserName, TreeRef)>,
+        files: Option<Upload>,
     ) -> Result<Vec<Applied>, ApiError> {
-        let Some((user, files)) = files else {
+        let Some((user, files, times)) = files else {
             return self
                 .replica
                 .propose_all(jobs.into_iter().map(Command::SubmitJob).collect())
                 .await;
         };
         let limit = self.replica.raft.read(|state| state.settings().max_files_size);
-        let verified = Box::pin(self.storage.verify(&user, files, limit)).await?;
-        let gc_epoch = verified.epoch;
+        let mut verified = vec![Box::pin(self.storage.verify(&user, files, limit)).await?];
+        if let Some(times) = times {
+            let limit = drigs_client::blob::FileTimes::MAX_SIZE;
+            verified.push(Box::pin(self.storage.verify(&user, times, limit)).await?);
+        }
+        let gc_epoch = verified.iter().map(|it| it.epoch).min().unwrap_or_default();
         let command = |submission| Command::SubmitJobWithFiles { submission, gc_epoch };
         let applied = self.replica.propose_all(jobs.into_iter().map(command).collect()).await?;
         if applied.iter().any(Result::is_ok) {
-            verified.finish_upload();
+            verified.into_iter().for_each(|it| it.finish_upload());
         }
         Ok(applied)
     }

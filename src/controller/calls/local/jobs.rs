@@ -165,6 +165,7 @@ impl JobQueries {
             expires_at: self.replica.raft.read(|state| state.expires_at(id, now)),
             task_list,
             at: Some(at),
+            packages: job.package_lists().to_vec(),
         })
     }
 

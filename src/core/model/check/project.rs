@@ -102,7 +102,7 @@ impl NewDataset {
 }
 
 fn check_options(environment: &Environment) -> Check {
-    let Environment { file, python, extras, with, resolve_at: _ } = environment;
+    let Environment { file, python, extras, with, .. } = environment;
     let manager = file.as_deref().and_then(DependencyFormat::of).map(DependencyFormat::manager);
     for (field, texts) in [("python", python.as_slice()), ("extras", extras), ("with", with)] {
         check_texts(field, texts, MAX_PACKAGES, MAX_REQUIREMENT)?;

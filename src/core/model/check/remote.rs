@@ -24,6 +24,12 @@ impl JobSpec {
                 "`files_handle` cannot be combined with `files`, because both give the job's uploaded files; keep one",
             );
         }
+        if remote.file_times.is_some() && remote.files.is_none() {
+            return invalid(
+                "files_times",
+                "`files_times` needs the `files_handle` of the same upload",
+            );
+        }
         if remote.files.is_some() && self.working_dir.is_some() {
             return invalid("files", FILES_WITH_WORKING_DIR);
         }

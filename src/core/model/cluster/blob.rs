@@ -299,6 +299,12 @@ impl BlobKey {
         BlobKey { job, kind: BlobKind::Files, task: 0, attempt: 0, node: 0 }
     }
 
+    /// Returns the key of the [times](crate::model::Remote::file_times) of those files.
+    #[doc(hidden)]
+    pub fn file_times(job: JobId) -> BlobKey {
+        BlobKey { node: 1, ..BlobKey::files(job) }
+    }
+
     /// Returns the key of a *part*: what a node of a gang contributes to the attempt's last snapshot or to its artifacts. It is kept
     /// until the attempt ends, so that the node need not wait for the others. Returns `None` for any other `kind`.
     ///

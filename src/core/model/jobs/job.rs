@@ -81,6 +81,9 @@ pub struct Job {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output: Option<Arc<OutputState>>,
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub packages: Option<Arc<Vec<crate::model::PackageList>>>,
 }
 
 /// The GPU faults that have ended a job's attempts since it was submitted or requeued. Used to stop a job that breaks one GPU
@@ -196,6 +199,7 @@ impl Job {
             fallback: None,
             warning: None,
             output: None,
+            packages: None,
         }
     }
 

@@ -6,6 +6,7 @@ pub(super) mod files;
 pub(super) mod host_paths;
 pub(super) mod job;
 pub(super) mod key;
+pub(super) mod packages;
 pub mod path_pattern;
 pub(super) mod project;
 pub(super) mod readers;

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, path::Path};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Capabilities, CudaVersion, DatasetUse, Timestamp, is_default};
+use crate::model::{Capabilities, CudaVersion, DatasetUse, JobId, Timestamp, is_default};
 
 /// A job's environment, datasets and origin.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +36,7 @@ pub struct Environment {
     /// The dependency file, relative to the working directory. If `None`, the worker looks for one.
     #[serde(default, skip_serializing_if = "is_default")]
     pub file: Option<String>,
-    /// Without a lock file, packages that were published after this time are ignored, so that all attempts get the same versions.
+    /// Without a lock file, packages that were published after this time are ignored.
     /// The state machine sets it at submission, unless the job has it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub resolve_at: Option<Timestamp>,
@@ -49,6 +49,15 @@ pub struct Environment {
     /// Requirements that are installed after the project's, and replace their versions.
     #[serde(default, skip_serializing_if = "is_default")]
     pub with: Vec<String>,
+    /// Whether the build does not see the parameters of a sweep, so that all tasks can share it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub build_once: bool,
+    /// Whether the job uses no download, build or compiled code of earlier jobs.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rebuild: bool,
+    /// The job that this one repeats with the same `resolve_at`, and whose [packages](crate::model::PackageList) it gets.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rerun_of: Option<JobId>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -162,6 +171,12 @@ impl Project {
         })
     }
 
+    /// Whether the job has an option that changes which builds are reused.
+    #[doc(hidden)]
+    pub fn has_build_options(&self) -> bool {
+        self.environment.as_ref().is_some_and(|it| it.build_once || it.rebuild)
+    }
+
     /// Whether there is something for [`JobSpec::remove_origin_details`](crate::model::JobSpec::remove_origin_details) to remove.
     pub fn has_origin_details(&self) -> bool {
         !self.left_out.is_empty() || self.git.as_ref().is_some_and(|it| it.history.is_some())
@@ -189,7 +204,7 @@ impl Project {
     pub(crate) fn required_capabilities(&self) -> Capabilities {
         let file = self.environment.as_ref().and_then(|it| it.file.as_deref());
         let manager = file.and_then(DependencyFormat::of).map(|it| it.manager().capability());
-        match self.needs_setup() {
+        let needed = match self.needs_setup() {
             true if self.needs_environments_level() => {
                 Capabilities::PROJECTS
                     | Capabilities::ENVIRONMENTS
@@ -198,7 +213,8 @@ impl Project {
             }
             true => Capabilities::PROJECTS | manager.unwrap_or_default(),
             false => Capabilities::NONE,
-        }
+        };
+        if self.has_build_options() { needed | Capabilities::BUILDS } else { needed }
     }
 }
 

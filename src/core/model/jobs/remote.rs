@@ -52,6 +52,10 @@ pub struct Remote {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub resume_output: Option<ResumeOutput>,
+    /// The modification times of `files`. They are a tree of their own, so that a `touch` does not change the other.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub file_times: Option<TreeRef>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -156,6 +160,7 @@ pub(crate) static EMPTY: Remote = Remote {
     discard_output: false,
     resumable: false,
     resume_output: None,
+    file_times: None,
 };
 
 impl Remote {

@@ -412,6 +412,16 @@ impl JobSpec {
         paths
     }
 
+    /// Removes what clients add unasked from [`BUILDS_LEVEL`](crate::level::BUILDS_LEVEL) on.
+    #[doc(hidden)]
+    pub fn remove_build_hints(&mut self) {
+        self.remote.iter_mut().for_each(|it| it.file_times = None);
+        self.project
+            .iter_mut()
+            .flat_map(|it| &mut it.environment)
+            .for_each(|it| it.rerun_of = None);
+    }
+
     /// Removes the job's Git commit, and returns it.
     #[doc(hidden)]
     pub fn take_git(&mut self) -> Option<crate::model::GitState> {

@@ -210,7 +210,7 @@ impl JobSpec {
         (self.files, self.notify) = (None, None);
         self.take_added_files();
         if let Some(remote) = &mut self.remote {
-            remote.files = None;
+            (remote.files, remote.file_times) = (None, None);
         }
     }
 }

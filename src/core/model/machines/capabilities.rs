@@ -53,6 +53,9 @@ impl Capabilities {
     /// The worker lists, stores and restores output files.
     #[doc(hidden)]
     pub const OUTPUT_FILES: Self = Self(65_536);
+    /// The worker supports `--build-once` and `--rebuild`.
+    #[doc(hidden)]
+    pub const BUILDS: Self = Self(131_072);
     pub const ALL: Self = Self(
         Self::STREAMS.0
             | Self::BLOBS.0
@@ -106,6 +109,7 @@ impl fmt::Display for Capabilities {
             (Self::ENVIRONMENTS, "the dependency files and options of feature level 19"),
             (Self::GANGS, "`--launcher command` and coordinated nodes"),
             (Self::OUTPUT_FILES, "resuming from output files"),
+            (Self::BUILDS, "--build-once and --rebuild"),
             (Self::UV, "uv"),
             (Self::PIXI, "pixi"),
             (Self::APPTAINER, "apptainer"),

@@ -68,7 +68,9 @@ impl State {
             used.reference.version = used.resolved.as_ref().map(|it| it.id.version);
         }
         if let Some(environment) = &mut project.environment {
-            environment.resolve_at.get_or_insert(Timestamp(self.now().0 / 1000 * 1000));
+            let unit =
+                if self.counters.feature_level >= crate::level::BUILDS_LEVEL { 1 } else { 1000 };
+            environment.resolve_at.get_or_insert(Timestamp(self.now().0 / unit * unit));
         }
     }
 

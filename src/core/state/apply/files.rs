@@ -37,12 +37,17 @@ impl State {
 
     /// Protects a new job's files in the blob store from garbage collection.
     pub(super) fn reference_files(&mut self, id: JobId, job: &Job) {
-        let Some(tree) = job.spec.remote().files else { return };
-        let (owner, at, array) = (job.user.clone(), self.now(), job.spec.array.is_some());
-        self.insert_blob(
-            BlobKey::files(id),
-            BlobRef { owner, tree, at, sequence: 0, complete: true, array, worker: None },
-        );
+        let remote = job.spec.remote();
+        let trees =
+            [(BlobKey::files(id), remote.files), (BlobKey::file_times(id), remote.file_times)];
+        for (key, tree) in trees {
+            let Some(tree) = tree else { continue };
+            let (owner, at, array) = (job.user.clone(), self.now(), job.spec.array.is_some());
+            self.insert_blob(
+                key,
+                BlobRef { owner, tree, at, sequence: 0, complete: true, array, worker: None },
+            );
+        }
     }
 
     /// Checks that a finished job still has the files that it needs to run again.

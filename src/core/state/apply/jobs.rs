@@ -27,7 +27,8 @@ const NO_REQUEUE_OF_CANCELLED: u32 = 3;
 impl State {
     pub(super) fn submit_job(&mut self, submission: SubmitJob, gc_epoch: Option<u64>) -> Outcome {
         let SubmitJob { mut spec, user, key, preferred, fallback } = submission;
-        // A commit or an ignored file between two tries of one submission does not make it another request.
+        // A commit, a `touch` or an ignored file between two tries of one submission does not make it another request.
+        let file_times = spec.remote.as_mut().and_then(|it| it.file_times.take());
         let added_files = spec.take_added_files();
         let left_out = spec.project.as_mut().map(|it| std::mem::take(&mut it.left_out));
         let git = spec.take_git();
@@ -62,6 +63,7 @@ impl State {
         if !added_files.is_empty() {
             spec.project_mut().added_files = added_files;
         }
+        spec.remote.iter_mut().for_each(|it| it.file_times = file_times);
         if git.is_some() {
             spec.project_mut().git = git;
         }

@@ -16,6 +16,7 @@ mod lab;
 mod late_results;
 mod notify;
 mod output_files;
+mod packages;
 mod queues;
 mod readers;
 mod refusals;
@@ -107,6 +108,7 @@ impl State {
             Command::SetProgress { attempt, worker, progress } => {
                 self.set_progress(attempt, worker, progress)
             }
+            Command::RecordPackages { attempt, list } => self.record_packages(attempt, list),
             Command::RecordExpiry { .. } => Ok(Vec::new()),
             Command::RecordDeletion { attempt, worker } => self.record_deletion(attempt, worker),
             Command::UpdateGpus { worker, epoch, gpus } => self.update_gpus(worker, epoch, gpus),

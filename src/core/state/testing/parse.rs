@@ -128,6 +128,11 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
             let attempt = words.parse();
             Command::SetProgress { attempt, worker: part(&mut words, state, attempt).0, progress }
         }
+        "resolved" => {
+            let (key, lines) = (words.next().to_owned(), vec![words.next().to_owned()]);
+            let list = crate::model::PackageList { key, lines, is_fallback: false };
+            Command::RecordPackages { attempt: words.parse(), list }
+        }
         "deleted" => {
             let attempt = words.parse();
             Command::RecordDeletion { attempt, worker: part(&mut words, state, attempt).0 }

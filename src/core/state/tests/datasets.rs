@@ -82,6 +82,38 @@ fn package_versions_are_those_of_the_submission() {
 }
 
 #[test]
+fn a_job_keeps_its_first_list_of_packages_and_later_jobs_find_the_last() {
+    let mut world = cluster();
+    accept(&mut world, "level 29");
+    for (id, user) in [(1, "ann"), (2, "ann"), (3, "bob"), (4, "ann")] {
+        world.advance(world.now + Millis(1));
+        accept(&mut world, &format!("job j user {user} files x 1M project uv.lock"));
+        assert_eq!(
+            job(&world, id).spec.project().environment.as_ref().unwrap().resolve_at,
+            Some(world.now)
+        );
+    }
+    reject(&mut world, "resolved k a==0 1.0.1", "1.0.1");
+    for id in [2, 1, 3] {
+        accept(
+            &mut world,
+            &format!("place {id}.0 on a; resolved k a=={id} {id}.0.1; resolved k a==9 {id}.0.1"),
+        );
+        accept(
+            &mut world,
+            &format!("resolved large {} {id}.0.1; end {id}.0.1 exit 0", "a".repeat(256 << 10)),
+        );
+        assert_eq!(job(&world, id).package_lists().len(), 1);
+    }
+    let last =
+        |id, key| world.state.last_package_list(job(&world, id), key).map(|it| it.lines.concat());
+    assert_eq!(
+        [last(4, "k"), last(1, "k"), last(4, "other")],
+        [Some("a==2".into()), Some("a==1".into()), None]
+    );
+}
+
+#[test]
 fn the_wait_for_workers_with_the_data_is_bounded() {
     let mut world = cluster();
     accept(&mut world, "dataset create ann d k command a");

@@ -4,12 +4,12 @@ use std::{collections::BTreeMap, path::Path};
 
 use super::{Work, path_text};
 use crate::data::cache::{self, Kind};
-use crate::data::settings::setup::{ENV_DIR, Entry, JobDirs, LocalDataset, Setup};
+use crate::data::settings::setup::{ENV_DIR, Entry, JobDirs, LocalDataset, Setup, UserVariables};
 use crate::data::{compile_caches, datasets, results};
-use crate::system::env::{CONTAINER_CACHE, CONTAINER_HOME, TMPDIR_PREFIX};
+use crate::system::env::{CONTAINER_HOME, TMPDIR_PREFIX};
 use crate::system::programs;
 use crate::{data::attempt_dir::DataDir, system::account::Account};
-use drigs_core::model::{Assignment, Collect as _, UserName, submit_context};
+use drigs_core::model::{Assignment, Collect as _, JobSpec, UserName, submit_context};
 
 /// Returns the attempt's directories and setup, and adds their variables and mounts to `work`. `owners` has the accounts of the
 /// users whose commands fill the job's datasets. A job `in_apptainer` always has a setup, in which it gets its image. So does
@@ -41,19 +41,21 @@ pub fn plan(
     // Another job's `TMPDIR` is not passed on.
     chosen.retain(|_, value| !value.contains(TMPDIR_PREFIX));
     let defaults = |dir: &Path| compile_caches::defaults(dir, assignment.nodes, &chosen);
-    let compiled = assignment.user.as_ref().filter(|_| !in_container).map(|user| {
-        let entry = compile_caches::beside(&Entry::of_user(data, user));
-        let variables = defaults(entry.path());
-        (entry, variables)
-    });
     let mut targets = spec.container.iter().flat_map(|it| it.volumes.values());
-    let hides_cache = targets.any(|volume| {
-        let target = Path::new(volume.split(':').next().unwrap_or_default());
-        target == CONTAINER_HOME || Path::new(CONTAINER_CACHE).starts_with(target)
-    });
-    if in_container && !hides_cache && !spec.env.contains_key("HOME") {
-        work.variables.extend(defaults(&compile_caches::within(CONTAINER_CACHE)));
-    }
+    let has_own_home = spec.env.contains_key("HOME")
+        || targets.any(|it| Path::new(it.split(':').next().unwrap_or_default()) == CONTAINER_HOME);
+    let compiled =
+        assignment.user.as_ref().filter(|_| !(in_container && has_own_home)).map(|user| {
+            let base = compile_caches::base(data, user, in_container);
+            if !in_container {
+                let variables = defaults(base.path());
+                return (base, variables);
+            }
+            let link = path_text(&dir.path().join(compile_caches::LINK));
+            work.volumes.insert(link, compile_caches::CONTAINER_DIR.to_owned());
+            work.variables.extend(defaults(Path::new(compile_caches::CONTAINER_DIR)));
+            (base, BTreeMap::new())
+        });
 
     let mut local = Vec::new();
     for (used, dataset) in
@@ -74,10 +76,8 @@ pub fn plan(
         datasets: local,
         cuda: None,
         gpu_models: Vec::new(),
-        array_key: spec
-            .array
-            .as_ref()
-            .map(|_| format!("{} {}", assignment.attempt.task.job, work.epoch)),
+        variables: project.environment.as_ref().map(|_| user_variables(spec)).unwrap_or_default(),
+        has_file_times: spec.remote().file_times.is_some(),
         driver: None,
         dir: dir.path().join(ENV_DIR),
         environment: project.environment.clone(),
@@ -94,11 +94,24 @@ pub fn plan(
     )
 }
 
+fn user_variables(spec: &JobSpec) -> UserVariables {
+    let named = submit_context::explicit(&spec.env).map(|it| it.0);
+    UserVariables {
+        named: named.filter(|it| it != submit_context::SUBMIT_DIR).into_set(),
+        exported: submit_context::captured(&spec.env).map(|it| it.0).into_set(),
+        secrets: spec.remote().secrets.iter().cloned().into_set(),
+        sweep: spec.sweep.iter().flat_map(|it| it.0.keys().cloned()).into_set(),
+    }
+}
+
 /// Returns the cache entries that an attempt may use. For a container, those include all of its user's images. Blocks.
 pub fn caches(data: &DataDir, Assignment { spec, user, .. }: &Assignment) -> Vec<Entry> {
     let mut entries = Vec::from_iter(datasets::entries(data, spec));
-    entries.extend(user.iter().map(|it| compile_caches::beside(&Entry::of_user(data, it))));
     let in_container = spec.uses_container();
+    let bases = user.iter().map(|it| compile_caches::base(data, it, in_container));
+    // Anyone could have made the directory in `/tmp`.
+    let bases = bases.filter(|it| cache::is_own_dir(&it.path().with_file_name("")));
+    entries.extend(bases.map(|it| compile_caches::numbered(&it, 0)));
     if let Some(user) =
         user.as_ref().filter(|_| in_container || spec.project().environment.is_some())
     {

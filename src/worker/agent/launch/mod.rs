@@ -122,7 +122,10 @@ impl LaunchBuilder {
 
     pub fn capabilities(&self) -> Capabilities {
         let apptainer = self.apptainer.as_ref().map(|_| Capabilities::APPTAINER);
-        let optional = Capabilities::PREPARATION | Capabilities::GANGS | Capabilities::OUTPUT_FILES;
+        let optional = Capabilities::PREPARATION
+            | Capabilities::GANGS
+            | Capabilities::OUTPUT_FILES
+            | Capabilities::BUILDS;
         system::programs::capabilities() | optional | apptainer.unwrap_or_default()
     }
 

@@ -119,7 +119,8 @@ impl Runner {
         cgroups::restore_limits(found);
         let run_as = config.run_as.clone();
         spawn_blocking(move || logind::warn_about_remove_ipc(&run_as)).await?;
-        let transfers = Transfers::new(config, dir.clone());
+        let mut transfers = Transfers::new(config, dir.clone());
+        transfers.serve_package_lists().context("cannot listen in the data directory")?;
         let (chunks, has_private_accounts) = (transfers.cache.clone(), config.run_as.is_per_user());
         let mut runner = Runner {
             transfers,

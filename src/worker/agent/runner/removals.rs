@@ -169,6 +169,7 @@ impl UserData {
         once(root, &|| {
             self.remove_attempts(user)?;
             self.chunks.remove_owner(user.as_str())?;
+            data::compile_caches::remove_user(&self.dir, user)?;
             Ok(data::cache::remove_user(&self.dir, user, account()?.map(|it| it.uid.as_raw()))?)
         })?;
         if let Some(homes) = homes {

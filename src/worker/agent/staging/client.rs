@@ -19,13 +19,14 @@ use uuid::Uuid;
 
 use super::cache::Cache;
 use crate::system::clock::BootTime;
+use drigs_client::api::blob::{PackageAnswer, PackageQuery};
 use drigs_client::api::{
     Answer, ApiError, ErrorKind, SecretValue,
     blob::{Blobs, Board, ChunkStore, Commit, Exchange, GangRoots, NodeRoot, Scope},
 };
 use drigs_client::blob;
 use drigs_client::rpc::{self, dialer::Dialer};
-use drigs_core::model::{AttemptId, BlobHash, BlobKind, Downloads};
+use drigs_core::model::{AttemptId, BlobHash, BlobKind, Downloads, PackageList};
 
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
@@ -136,6 +137,13 @@ impl Client {
     pub fn exchange(&self, note: Bytes) -> Answer<Board> {
         self.retry(move |it, attempt| {
             it.blobs.exchange(Exchange { worker: it.worker, attempt, note: note.clone() })
+        })
+    }
+
+    pub fn packages(&self, key: String, proposal: Option<PackageList>) -> Answer<PackageAnswer> {
+        self.retry(move |it, attempt| {
+            let (key, proposal) = (key.clone(), proposal.clone());
+            it.blobs.packages(PackageQuery { worker: it.worker, attempt, key, proposal })
         })
     }
 

@@ -22,7 +22,7 @@ use crate::agent::driver::path_text;
 use crate::data::{attempt_dir::given, earlier_path};
 use drigs_client::api::blob::ChunkStore;
 use drigs_client::blob::{
-    self, Entry, Kind, Limits, Tree,
+    self, Entry, FileTimes, Kind, Limits, Tree,
     edits::{Edits, Layer, Versions},
     output::{Manifest, Origin},
 };
@@ -133,12 +133,14 @@ impl Continuation {
     }
 
     /// Gives the upload and the inputs in the attempt's directory `draft` the times that they would have by hand: only the edits are newer
-    /// than the output files. Records the new origin there. `seen` is the path of the working directory. Blocks.
+    /// than the output files, and `submitted` orders the rest. Records the new origin there. `seen` is the path of the working directory.
+    /// Blocks.
     pub fn date_upload(
         &self,
         draft: &Path,
         seen: &Path,
         inputs: Vec<String>,
+        mut submitted: FileTimes,
     ) -> std::io::Result<()> {
         let Some(Origin { uploaded_at, edited, .. }) = self.origin() else { return Ok(()) };
         // The clock of the other machine may be ahead.
@@ -150,9 +152,18 @@ impl Continuation {
             .map(|it| it.0);
         let now = times.map(|it| it + Duration::from_millis(1)).fold(SystemTime::now(), Ord::max);
         let edited = edited.iter().map(|(path, at)| (PathBuf::from(path), *at));
-        let edited = edited.chain(self.edits.iter().map(|it| (it.clone(), now))).into_map();
+        let order = Vec::from_iter(self.edits.iter().map(|it| submitted.0.get(it)).into_set());
+        let new = self.edits.iter().map(|path| {
+            let rank = order.partition_point(|it| *it < submitted.0.get(path));
+            (path.clone(), now + Duration::from_micros(rank as u64))
+        });
+        let edited = edited.chain(new).into_map();
         let uploaded_at = uploaded_at.unwrap_or(now);
-        given::set_times(draft, &|path| edited.get(path).copied().unwrap_or(uploaded_at))?;
+        submitted.0.retain(|path, _| !edited.contains_key(path));
+        submitted.limit_to(uploaded_at);
+        given::set_times(draft, &|path| {
+            edited.get(path).or(submitted.0.get(path)).copied().or(Some(uploaded_at))
+        })?;
         let edited = edited.into_iter().map(|(path, at)| (path.into(), at)).collect();
         let origin = Origin {
             path: path_text(seen),

@@ -38,6 +38,7 @@ use crate::data::settings::steps;
 use crate::data::{self, room};
 use crate::system::{account::Account, space::Space};
 use drigs_client::api::{ErrorKind, blob::ChunkStore};
+use drigs_client::blob::FileTimes;
 use drigs_client::blob::{self, Dir, Extractor, Limits, Tree};
 use drigs_client::{
     rpc::{dialer::Dialer, secret_service::JOB_TOKEN},
@@ -250,6 +251,7 @@ impl Download {
             let extracted = Box::pin(self.fetch_files(files, &draft, owner));
             extracted.await.context("cannot download the job's files")?;
         }
+        let times = Box::pin(self.date_files(&draft, owner)).await?;
         let (mut ownership, snapshots) = (Ownership::default(), stored.checkpoints);
         for nodes in stored
             .inputs
@@ -264,7 +266,7 @@ impl Download {
                 .earlier_path
                 .as_ref()
                 .map_or_else(|| draft.target.files(), PathBuf::from);
-            spawn_blocking(move || continuation.date_upload(&draft.path, &seen, inputs))
+            spawn_blocking(move || continuation.date_upload(&draft.path, &seen, inputs, times))
                 .await?
                 .with_context(unwritable)?;
         }
@@ -407,6 +409,30 @@ impl Download {
             Extractor::new(&dir, Limits::with_size(files.size.0))
         };
         large_files::extract(&tree, owner.map(|it| (&self.cache, it)), open).await
+    }
+
+    /// Gives the job's files the times that they had at the submitter, as far as those are not in the future here. Returns the former.
+    async fn date_files(
+        &self,
+        draft: &Arc<Draft>,
+        owner: Option<&str>,
+    ) -> anyhow::Result<FileTimes> {
+        let Some(tree) = self.assignment.spec.remote().file_times else {
+            return Ok(FileTimes::default());
+        };
+        let times = FileTimes::read(&self.store(owner), tree)
+            .await
+            .context("cannot download the times of the job's files")?;
+        let (mut limited, draft) = (times.clone(), draft.clone());
+        let date = move || {
+            // The clock of the file system lags behind the system's.
+            limited.limit_to(draft.path.metadata()?.modified()?);
+            given::set_times(&draft.path, &|path| limited.0.get(path).copied())
+        };
+        spawn_blocking(date)
+            .await?
+            .context("cannot set the times of the job's files")
+            .map(|()| times)
     }
 
     /// Fetches the job's secrets from the controllers, as environment variables. If the job reaches the controllers through a

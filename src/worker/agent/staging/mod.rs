@@ -16,6 +16,7 @@ mod large_files;
 mod log;
 mod merge;
 mod output;
+mod package_lists;
 pub mod path_check;
 mod plan;
 mod space;

@@ -11,6 +11,7 @@ use tokio::{
     sync::{Mutex, mpsc, oneshot, watch},
     task::{AbortHandle, JoinSet},
 };
+use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
 use super::{
@@ -22,12 +23,13 @@ use super::{
     fills::Fills,
     log,
     output::{Handover, OutputService},
+    package_lists,
     plan::{self, Plan},
     upload::{Exited, RoomWaits, UPLOADED, Upload},
 };
 use crate::agent::config::Config;
 use crate::data::attempt_dir::{DataDir, KEEP, create_private, remove_tree};
-use crate::data::{curves, handover};
+use crate::data::{curves, handover, package_socket};
 use crate::system::{
     account::Account,
     clock::{time_until_past, wall_clock},
@@ -61,6 +63,7 @@ pub struct Transfers {
     pub stores_output: bool,
     output_age: Option<Millis>,
     handover: Option<Handover>,
+    package_lists: Option<AbortOnDropHandle<()>>,
     connection: watch::Sender<Option<Arc<Connection>>>,
     tasks: JoinSet<Option<Finished>>,
     active: BTreeMap<AttemptId, Transfer>,
@@ -112,6 +115,7 @@ impl Transfers {
             stores_output: config.ephemeral,
             output_age: config.output_age,
             handover: None,
+            package_lists: None,
             connection: watch::Sender::new(None),
             tasks: JoinSet::new(),
             room: Arc::default(),
@@ -127,6 +131,15 @@ impl Transfers {
     /// Sets the controller connection that downloads and uploads use. With `None`, they wait for the next connection.
     pub fn set_connection(&self, connection: Option<Connection>) {
         self.connection.send_replace(connection.map(Arc::new));
+    }
+
+    /// Starts to relay the setups' requests for package lists.
+    pub fn serve_package_lists(&mut self) -> std::io::Result<()> {
+        let listener = tokio::net::UnixListener::from_std(package_socket::bind(&self.dir)?)?;
+        let client = self.client(AttemptId::preparation(JobId(0), 0), DOWNLOAD_RETRY);
+        let task = drigs_client::spawn(package_lists::serve(listener, client));
+        self.package_lists = Some(AbortOnDropHandle::new(task));
+        Ok(())
     }
 
     pub fn output_service(&self) -> OutputService {

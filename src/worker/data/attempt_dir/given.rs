@@ -95,12 +95,11 @@ pub fn record_restored(dir: &Path, foreign: &BTreeSet<PathBuf>) -> io::Result<Du
     create_private(&dir.join(RECORD))?.write_all(&given.encode()).map(|()| restored_at)
 }
 
-/// Sets the modification time of each regular file in the working directory of `dir`.
-pub fn set_times(dir: &Path, time: &dyn Fn(&Path) -> SystemTime) -> io::Result<()> {
+/// Sets the modification time of each regular file in the working directory of `dir` for which `time` has one.
+pub fn set_times(dir: &Path, time: &dyn Fn(&Path) -> Option<SystemTime>) -> io::Result<()> {
     let mut result = Ok(());
     walk(&dir.join(FILES), &BTreeSet::new(), &mut |it| {
-        if let Some(path) = it.path.filter(|_| it.kind.is_file()) {
-            let at = unix_time(time(path));
+        if let Some(at) = it.path.filter(|_| it.kind.is_file()).and_then(time).map(unix_time) {
             let last_modification =
                 Timespec { tv_sec: at.as_secs() as _, tv_nsec: at.subsec_nanos().into() };
             let times = Timestamps {

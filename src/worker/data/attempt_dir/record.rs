@@ -371,6 +371,18 @@ impl Launch {
         Path::new(self.host_working_dir()).ends_with(format!("{}/{FILES}", self.attempt))
     }
 
+    /// Returns a name for a project's job that no other job has, also in a cluster that was rebuilt.
+    pub(crate) fn project_job(&self) -> Option<String> {
+        let resolve_at = self.setup.as_ref()?.environment.as_ref()?.resolve_at;
+        Some(format!("{}-{}", self.attempt.task.job, resolve_at.map_or(0, |it| it.0)))
+    }
+
+    /// Returns that name if the job must not use the work of earlier jobs.
+    pub(crate) fn fresh_for(&self) -> Option<String> {
+        self.project_job()
+            .filter(|_| self.setup.iter().flat_map(|it| &it.environment).any(|it| it.rebuild))
+    }
+
     /// Returns the path that the working directory has outside the job.
     pub(crate) fn host_working_dir(&self) -> &String {
         self.scratch.working_dir.as_ref().unwrap_or(&self.working_dir)

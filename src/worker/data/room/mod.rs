@@ -60,11 +60,21 @@ pub fn for_low_disk(dir: &impl Stores) {
 /// Shrinks the caches to their `limits`, as far as no job needs them, and then frees the disk's shortfall.
 pub(crate) fn trim(dir: &DataDir, limits: Limits) {
     let idle = |entry| stores::cache(entry, Resource::Bytes, Cost::IdleCache);
-    let users = cache::list(dir, Kind::Users);
-    users.iter().for_each(|it| super::spare_venvs::prune(it.path(), std::time::SystemTime::now()));
-    for item in users.into_iter().filter_map(idle) {
-        let excess = item.size.saturating_sub(limits.each_user.0);
-        shrink(dir, vec![item], excess);
+    let mut groups = std::collections::BTreeMap::<_, Vec<_>>::new();
+    for entry in [Kind::Users, Kind::InTmp].into_iter().flat_map(|it| cache::list(dir, it)) {
+        let base = super::compile_caches::base_of(&entry);
+        if let (None, Ok(boot_id)) = (&base, crate::system::clock::boot_id()) {
+            super::downloads::tidy(&entry, &boot_id);
+        }
+        // The slots of a user's compilers share one limit.
+        groups
+            .entry((base.is_some(), base.as_ref().unwrap_or(&entry).path().to_owned()))
+            .or_default()
+            .extend(idle(entry));
+    }
+    for items in groups.into_values() {
+        let total: u64 = items.iter().map(|it| it.size).sum();
+        shrink(dir, items, total.saturating_sub(limits.each_user.0));
     }
     for (kind, limit) in [(Kind::Datasets, limits.all_datasets), (Kind::Images, limits.all_images)]
     {

@@ -32,7 +32,14 @@ impl Stores for DataDir {
     fn list(&self, resource: Resource, up_to: Cost) -> Vec<Item<Key>> {
         let mut items = chunks(self, resource);
         let entries = [Kind::Users, Kind::Datasets, Kind::Images].map(|it| cache::list(self, it));
-        items.extend(entries.into_iter().flatten().filter_map(|it| cache(it, resource, up_to)));
+        let device = |path: &std::path::Path| {
+            path.metadata().ok().map(|it| std::os::unix::fs::MetadataExt::dev(&it))
+        };
+        let mut in_tmp = cache::list(self, Kind::InTmp);
+        in_tmp.retain(|it| device(it.path()) == device(self.root()));
+        items.extend(
+            entries.into_iter().flatten().chain(in_tmp).filter_map(|it| cache(it, resource, up_to)),
+        );
         if up_to >= Cost::JobFiles {
             let archived = self.archive().list().inspect_err(
                 |error| warn!(%error, "cannot list the directories of finished attempts"),

@@ -1,11 +1,16 @@
 //! What the agent tells the shim about an attempt's setup and directories.
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
 
 use serde::{Deserialize, Serialize};
 
 use crate::system::account::Account;
-use drigs_core::model::{CudaVersion, Dataset, Environment, GitState, Gpu, Millis, Pull};
+use drigs_core::model::{
+    CudaVersion, Dataset, Environment, GitState, Gpu, Millis, Pull, is_default,
+};
 
 /// The subdirectory of an attempt's directory that holds its environment. It is deleted when the attempt is archived.
 pub const ENV_DIR: &str = "env";
@@ -27,7 +32,7 @@ pub struct JobDirs {
     pub results_file: PathBuf,
     /// The cache of the job's user.
     pub cache: Option<Entry>,
-    /// The user's `data::compile_caches`, and the variables that point to them.
+    /// The start of the paths of the user's `data::compile_caches`, and the variables that point there. The shim replaces it by its slot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compiled: Option<(Entry, BTreeMap<String, String>)>,
     /// The host paths that the user wants mounted in the container.
@@ -51,9 +56,11 @@ pub struct Setup {
     pub cuda: Option<CudaTarget>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gpu_models: Vec<String>,
-    /// Set for the tasks of an array, and the same for them until the machine restarts; see `data::spare_venvs`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub array_key: Option<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub variables: UserVariables,
+    /// Whether the uploaded files have the times that they had at the submitter.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_file_times: bool,
     /// The CUDA version of the worker's driver, also for a job without GPUs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub driver: Option<CudaVersion>,
@@ -63,6 +70,18 @@ pub struct Setup {
     /// The image to pull before that wait.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub docker_image: Option<(String, Pull)>,
+}
+
+/// The names of the variables that come from the job's user, and not from DRIGS or the worker.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UserVariables {
+    /// Those of `-e`.
+    pub named: BTreeSet<String>,
+    /// Those of `--export ALL`.
+    pub exported: BTreeSet<String>,
+    pub secrets: BTreeSet<String>,
+    pub sweep: BTreeSet<String>,
 }
 
 /// What the CUDA packages of an environment must be able to use.

@@ -7,7 +7,6 @@ use std::{env, os::unix::process::CommandExt as _, process::Command};
 
 use super::command::Invocation;
 use crate::data::attempt_dir::Launch;
-use crate::data::compile_caches;
 use crate::data::settings::apptainer::Instance;
 use crate::system::{env::is_portable, sys};
 use drigs_client::api::{exec::EXEC_FAILED, step::StepContainer};
@@ -62,7 +61,7 @@ fn run() -> Result<std::convert::Infallible, String> {
     let invocation: Invocation = invocation.ok_or("this command is for internal use")?;
     let named = invocation.step_variables.clone().unwrap_or_default();
     env.retain(|name, _| is_portable(name) || name == "TERM" || named.contains(name));
-    env.retain(|_, value| !compile_caches::is_default(value));
+    env.retain(|_, value| !drigs_client::api::step::is_compile_cache(value));
     let mut argv = env::args().skip(2).collect();
     if let Some(warning) = invocation.wrap(&mut argv, &mut env)? {
         print_stderr(format_args!("drigs: {warning}"));

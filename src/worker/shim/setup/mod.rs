@@ -7,8 +7,9 @@ mod alias;
 mod command;
 pub mod datasets;
 mod environment;
+pub mod helper;
 pub mod images;
-pub mod overlay;
+mod overlay;
 pub mod shell;
 pub mod volumes;
 
@@ -21,11 +22,13 @@ use std::{
 pub use self::command::SetupError;
 use self::{
     command::{cannot, notice, run},
-    overlay::Mounter,
+    helper::Helper,
 };
-use crate::data::attempt_dir::{AttemptDir, Launch, allow_traversal, create_owned_dir};
+use crate::data::attempt_dir::{
+    AttemptDir, Ended, Exit, Launch, allow_traversal, create_owned_dir,
+};
 use crate::data::settings::setup::{JobDirs, SETUP_DONE, SETUP_LOCK, Setup};
-use crate::data::{cache, results, spare_venvs};
+use crate::data::{cache, compile_caches::Slot, results};
 use drigs_core::model::{Pull, submit_context::Variables};
 
 /// The file in [`Setup::dir`] with the outcome of the build, for the attempt's other processes.
@@ -55,7 +58,7 @@ pub fn open(dir: &AttemptDir, launch: &Launch) -> io::Result<Vec<File>> {
             None,
         )?;
         if setup.environment.is_some() {
-            let can_mount = overlay::prepare(&setup.dir, account)?;
+            let can_mount = overlay::prepare(&setup.dir)?;
             alias::prepare(&setup.dir, can_mount, account.is_some())?;
         }
         for local in &setup.datasets {
@@ -90,16 +93,19 @@ pub fn pull_docker_image(launch: &Launch) {
     }
 }
 
-/// Removes what the setup has added outside the environment of an attempt that has ended.
-pub fn close(launch: &Launch) {
-    if let Some((setup, cache)) =
-        launch.setup.as_ref().zip(launch.dirs.as_ref().and_then(|it| it.cache.as_ref()))
+/// Removes what the setup has added outside the environment of an attempt that has ended. Keeps what it has `compiled`, unless it was
+/// killed, or has changed the packages from which that may come.
+pub fn close(launch: &Launch, compiled: Option<Slot>, exit: Option<&Exit>) {
+    let setup = launch.setup.as_ref().filter(|it| it.environment.is_some());
+    setup.iter().for_each(|it| alias::remove(&it.dir));
+    // A shell reports a signal as a code above 128.
+    let has_exited = exit.is_some_and(|it| {
+        it.stopped.is_none() && !it.oom_killed && matches!(it.ended, Ended::Exit(..=128))
+    });
+    if let Some(slot) = compiled.filter(|_| has_exited)
+        && !setup.is_some_and(|it| overlay::has_changes(&it.dir))
     {
-        alias::remove(&setup.dir);
-        // Without an overlay, the job may have changed its packages.
-        if setup.array_key.is_some() && crate::system::sys::unmount(&setup.dir).is_ok() {
-            spare_venvs::put(&setup.dir.join("venv"), cache.path(), launch.attempt);
-        }
+        slot.keep();
     }
     if let Some(git) = launch.setup.as_ref().and_then(|it| it.git.as_ref())
         && launch.runs_in_its_files()
@@ -116,7 +122,7 @@ impl Setup {
 
     /// Builds the environment and runs the setup command, unless another process of the attempt has done so. Adds the environment's
     /// variables to `launch`. Call it as the job's user, in the working directory.
-    pub fn build(&self, launch: &mut Launch, mounter: Option<Mounter>) -> Result<(), SetupError> {
+    pub fn build(&self, launch: &mut Launch, helper: Option<Helper>) -> Result<(), SetupError> {
         if self.environment.is_none() && self.command.is_none() {
             return Ok(());
         }
@@ -128,7 +134,7 @@ impl Setup {
         let outcome: Result<Variables, SetupError> = match earlier {
             Some(outcome) => outcome,
             None => {
-                let outcome = self.run(launch, mounter);
+                let outcome = self.run(launch, helper);
                 let json = serde_json::to_vec(&outcome).expect("the keys are strings");
                 let saved = fs::write(&path, json).map_err(unwritable);
                 // Without this record, what the setup has written counts as output files.
@@ -140,23 +146,19 @@ impl Setup {
         Ok(())
     }
 
-    fn run(&self, launch: &Launch, mounter: Option<Mounter>) -> Result<Variables, SetupError> {
+    fn run(&self, launch: &Launch, helper: Option<Helper>) -> Result<Variables, SetupError> {
         let mut added = Variables::new();
-        if let Some(wanted) = &self.environment {
-            added = environment::build(self, wanted, launch)?;
-            let unwritable = |error| cannot("write to", &self.dir, &error);
-            let variable = |name| launch.env.get(name).map(String::as_str);
-            let shell = shell::install(&self.dir, variable("SHELL")).map_err(unwritable)?;
-            added.extend(shell.map(|it| (String::from("SHELL"), it)));
-            // What the job installs later must not be linked either.
-            let link_mode = variable("UV_LINK_MODE").unwrap_or("copy");
-            added.insert("UV_LINK_MODE".into(), link_mode.into());
-            overlay::isolate(&self.dir, mounter, link_mode == "hardlink").map_err(unwritable)?;
-        }
-        if let Some(script) = &self.command {
+        let run_command = |variables: &Variables| {
+            let Some(script) = &self.command else { return Ok(()) };
             notice("running the setup command");
-            let mut command = command::shell(script);
-            run(command.envs(&launch.env).envs(&added), "the setup command")?;
+            Ok(run(command::shell(script).envs(&launch.env).envs(variables), "the setup command")?)
+        };
+        match (&self.environment, helper) {
+            (Some(wanted), Some(helper)) => {
+                added = environment::build(self, wanted, launch, &helper, &run_command)?
+            }
+            (Some(_), None) => return Err(String::from("the job's setup was interrupted").into()),
+            (None, _) => run_command(&added)?,
         }
         // The setup command may have replaced packages.
         if let Some((wanted, target)) = self.environment.as_ref().zip(self.cuda.as_ref()) {

@@ -1,86 +1,87 @@
-//! Keeps a job's changes to its packages, which are hard links into the user's cache, from reaching other jobs.
+//! Keeps a job's changes to its packages, which are files of the user's cache, from reaching other jobs.
 //!
-//! A worker that can mount covers the built environment with an overlay file system, which copies a file when the job first writes to
-//! it. Any other worker copies all files at once.
+//! A worker that can mount covers the environment with an overlay file system, which copies a file when the job first writes to it.
+//! Any other worker copies all files at once.
 
 use std::{
     fs::{self, DirBuilder},
-    io::{self, Read as _, Write as _},
-    net::Shutdown,
+    io,
     os::{
-        fd::AsFd as _,
-        unix::{
-            fs::{DirBuilderExt as _, MetadataExt as _},
-            net::UnixStream,
-        },
+        fd::AsRawFd as _,
+        unix::fs::{DirBuilderExt as _, MetadataExt as _},
     },
     path::Path,
 };
 
-use rustix::process::{Pid, WaitOptions, waitpid};
+use cap_std::{ambient_authority, fs::Dir};
+use rustix::fs::FileType;
 
-use super::command::notice;
 use crate::data::attempt_dir::create_owned_dir;
-use crate::data::settings::setup::CHANGES_DIR;
-use crate::system::{
-    account::Account,
-    sys::{self, Fork, SingleThreaded},
-};
+use crate::data::settings::setup::{CHANGES_DIR, JobDirs, SETUP_LOCK};
+use crate::system::sys;
+use crate::system::tree::{self, Next};
 
-/// A child process that keeps the worker's rights during the build, in order to mount the overlay afterwards.
-#[derive(Debug)]
-pub struct Mounter(Pid, UnixStream);
+/// The overlay over an attempt's environment, for a process with the worker's rights.
+pub struct Overlay<'a> {
+    env: &'a Path,
+    dirs: &'a JobDirs,
+}
 
-/// Gives the shim its own mounts, if it may, and then creates the directories for the overlay over `env`. The job can replace none.
+/// Gives the shim its own mounts, if it may, and then creates the directory for the changes to `env`. The job cannot replace that.
 /// Returns whether it may.
-pub fn prepare(env: &Path, account: Option<&Account>) -> io::Result<bool> {
+pub fn prepare(env: &Path) -> io::Result<bool> {
     // A process with datasets has mounts of its own, which must receive the overlay.
     if sys::unshare_mounts().and_then(|()| sys::share_mounts()).is_err() {
         return Ok(false);
     }
-    let changes = env.with_file_name(CHANGES_DIR);
-    DirBuilder::new().recursive(true).mode(0o700).create(changes.join("work"))?;
-    create_owned_dir(&changes.join("upper"), account).map(|()| true)
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(env.with_file_name(CHANGES_DIR))
+        .map(|()| true)
 }
 
-impl Mounter {
-    /// Returns `None` unless [`prepare`] found that the worker can mount.
-    pub fn start(proof: &SingleThreaded, env: &Path) -> Option<Mounter> {
-        let changes = Some(env.with_file_name(CHANGES_DIR)).filter(|it| it.exists())?;
-        let (ours, mut theirs) = UnixStream::pair().ok()?;
-        if let Fork::Parent(child) = proof.fork().ok()? {
-            return Some(Mounter(child, ours));
-        }
-        sys::close_from_all_but(3, &[theirs.as_fd()]);
-        // Relative paths need no escaping. Without `volatile` (Linux 5.10), unmounting syncs the whole disk.
-        let name = env.file_name().unwrap_or_default().display();
-        let mount = |more| {
-            sys::mount_overlay(
-                env,
-                &format!("lowerdir=../{name},upperdir=upper,workdir=work,redirect_dir=on{more}"),
-            )
+impl<'a> Overlay<'a> {
+    pub fn new(env: &'a Path, dirs: &'a JobDirs) -> Self {
+        Overlay { env, dirs }
+    }
+
+    /// Covers the environment, and adds to it the files of `below`, which is a directory in the user's cache. Fails unless
+    /// [`prepare`] found that the worker can mount.
+    pub fn mount(&self, below: Option<&Path>) -> io::Result<()> {
+        // Relative paths need no escaping.
+        std::env::set_current_dir(self.env.with_file_name(CHANGES_DIR))?;
+        // Each mount has its own directory for the changes.
+        let (number, name) =
+            (rand::random::<u32>(), self.env.file_name().unwrap_or_default().display());
+        fs::create_dir(format!("work{number}"))?;
+        create_owned_dir(format!("upper{number}").as_ref(), self.dirs.account.as_ref())?;
+        // The user owns the cache, so the path must not lead out of it.
+        let open = |path: &Path| {
+            let cache = self.dirs.cache.as_ref().ok_or(io::ErrorKind::NotFound)?.path();
+            Dir::open_ambient_dir(cache, ambient_authority())?
+                .open_dir(path.strip_prefix(cache).map_err(io::Error::other)?)
         };
-        let asked = theirs.read_exact(&mut [0]).and_then(|()| std::env::set_current_dir(changes));
-        let mounted = asked.and_then(|()| mount(",volatile").or_else(|_| mount("")));
-        sys::exit_now(mounted.and_then(|()| theirs.write_all(&[1])).is_err().into())
+        let below = below.map(open).transpose()?;
+        let added = below
+            .as_ref()
+            .map(|it| format!("/proc/self/fd/{}:", it.as_raw_fd()))
+            .unwrap_or_default();
+        let options = format!(
+            "lowerdir={added}../{name},upperdir=upper{number},workdir=work{number},redirect_dir=on"
+        );
+        // Without `volatile` (Linux 5.10), unmounting syncs the whole disk.
+        sys::mount_overlay(self.env, &format!("{options},volatile"))
+            .or_else(|_| sys::mount_overlay(self.env, &options))
+    }
+
+    pub fn unmount(&self) -> io::Result<()> {
+        sys::unmount(self.env)
     }
 }
 
-impl Drop for Mounter {
-    fn drop(&mut self) {
-        let _ = self.1.shutdown(Shutdown::Both);
-        let _ = waitpid(Some(self.0), WaitOptions::empty());
-    }
-}
-
-/// Separates the files in `env` from the cache. With `may_share`, copies none.
-pub fn isolate(env: &Path, mounter: Option<Mounter>, may_share: bool) -> io::Result<()> {
-    let mount =
-        |mut it: Mounter| it.1.write_all(&[1]).and_then(|()| it.1.read_exact(&mut [0])).is_ok();
-    if mounter.is_some_and(mount) || may_share {
-        return Ok(());
-    }
-    notice("copying the packages, because this worker cannot mount an overlay");
+/// Replaces each file in `env` that has another link by a copy.
+pub fn copy_links(env: &Path) -> io::Result<()> {
     let (mut pending, copy) = (vec![env.to_owned()], env.join("copy"));
     while let Some(dir) = pending.pop() {
         for entry in Vec::from_iter(dir.read_dir()?) {
@@ -97,4 +98,21 @@ pub fn isolate(env: &Path, mounter: Option<Mounter>, may_share: bool) -> io::Res
         }
     }
     Ok(())
+}
+
+/// Whether the job's command has written anything but bytecode and empty files into `env`.
+pub fn has_changes(env: &Path) -> bool {
+    let Ok(lock) = env.with_file_name(SETUP_LOCK).metadata() else { return false };
+    let changes = env.with_file_name(CHANGES_DIR);
+    let is_mounted = env.metadata().ok().map(|it| it.dev()) != Some(lock.dev());
+    let mut found = false;
+    let _ = tree::walk(if is_mounted { &changes } else { env }, &mut |_, name, stat| {
+        found = FileType::from_raw_mode(stat.st_mode).is_file()
+            && (stat.st_ctime, stat.st_ctime_nsec as i64) > (lock.mtime(), lock.mtime_nsec())
+            && stat.st_nlink == 1
+            && stat.st_size > 0
+            && !name.to_bytes().ends_with(b".pyc");
+        if found { Next::Stop } else { Next::Enter }
+    });
+    found
 }

@@ -15,30 +15,33 @@ use std::{
 use super::links;
 use drigs_client::api::blob::ChunkStore;
 use drigs_client::blob::{
-    self, Kind, Limits, Progress, Sink, Stamp, Stamped, StatCache, Summary, WalkOptions, Walked,
-    Walker, writers,
+    self, FileTimes, Kind, Limits, Progress, Sink, Stamp, Stamped, StatCache, Summary, WalkOptions,
+    Walked, Walker, writers,
 };
 use drigs_client::spec::files::{Selected, Selection};
-use drigs_core::model::{BlobHash, Bytes, Collect as _};
+use drigs_core::model::{BlobHash, Bytes, Collect as _, TreeRef};
 
 /// A smaller upload is not cached, because reading it takes no noticeable time.
 const MIN_CACHED_SIZE: Bytes = Bytes::from_mib(16);
 /// How long an unused cache file is kept.
 const MAX_CACHE_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// Uploads `selection`, which was made in `directory`. A cache that cannot be read or written only costs time.
+/// Uploads `selection`, which was made in `directory`, and also returns the tree with its times. A cache that cannot be read or written only costs time.
 pub async fn upload(
     selection: Arc<Selection>,
     directory: &Path,
     limit: Bytes,
     store: &Arc<dyn ChunkStore>,
     progress: &Progress,
-) -> blob::Result<(Summary, Walked)> {
+) -> blob::Result<(Summary, Walked, TreeRef)> {
     let path = cache_path(&selection, directory).filter(|_| selection.size() >= MIN_CACHED_SIZE);
     let (listed, source) = (selection.clone(), path.clone());
-    let (files, old) = blob::on_thread(move || {
+    let (files, times, old) = blob::on_thread(move || {
         let mut files: Vec<Stamped> =
             listed.files.iter().map(|(name, it)| stamped(name, it)).collect();
+        let times = files.iter().filter(|it| matches!(it.entry.kind, Kind::File { .. }));
+        let times =
+            times.filter_map(|it| Some((it.entry.path.clone(), it.stamp?.modified))).into_map();
         if source.is_some() {
             let known = files.iter().zip(listed.files.values());
             let known = known
@@ -49,7 +52,7 @@ pub async fn upload(
                 file.stamp.take_if(|it| open.contains_key(&it.inode) || mapped.contains(&it.inode));
             }
         }
-        Ok((files, source.and_then(|it| StatCache::decode(&fs::read(it).ok()?))))
+        Ok((files, FileTimes(times), source.and_then(|it| StatCache::decode(&fs::read(it).ok()?))))
     })
     .await?;
     let usable = old.unwrap_or_default().usable(&files, store).await?;
@@ -66,7 +69,9 @@ pub async fn upload(
         }
         Ok(walked)
     };
-    blob::upload(store, progress, fill).await
+    let ((summary, walked), times) =
+        futures::try_join!(blob::upload(store, progress, fill), times.upload(store))?;
+    Ok((summary, walked, times))
 }
 
 fn stamped(name: &Path, file: &Selected) -> Stamped {

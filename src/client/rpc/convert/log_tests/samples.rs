@@ -106,6 +106,11 @@ pub(super) fn samples() -> Vec<(&'static str, Command)> {
         ("give_up_attempt", Command::GiveUpAttempt { attempt, worker }),
         ("release_part", Command::ReleasePart { attempt, worker, epoch }),
         ("set_stage", Command::SetStage { attempt, worker, stage: AttemptStage::Setup }),
+        ("record_packages", {
+            let (key, lines) = ("k".into(), vec!["a==1".into()]);
+            let list = drigs_core::model::PackageList { key, lines, is_fallback: true };
+            Command::RecordPackages { attempt, list }
+        }),
         ("set_progress", {
             let progress = Progress { barrier: Barrier::Silent, paused_for: Millis(7000) };
             Command::SetProgress { attempt, worker, progress }
@@ -485,6 +490,14 @@ fn project_samples(
     let mut resumed = spec.clone();
     resumed.remote_mut().optional_artifacts = true;
     resumed.remote_mut().resume = Some(drigs_core::model::Resume { job: JobId(3), task: Some(4) });
+    let mut built = spec.clone();
+    built.remote_mut().file_times = Some(tree);
+    built.project_mut().environment = Some(Environment {
+        build_once: true,
+        rebuild: true,
+        rerun_of: Some(JobId(3)),
+        ..Environment::default()
+    });
     let mut nested = detailed.clone();
     let history = nested.project_mut().git.as_mut().unwrap().history.as_mut().unwrap();
     history.submodules.insert("lib".into(), detailed.project().git.clone().unwrap());
@@ -525,6 +538,13 @@ fn project_samples(
             "submit_stored_files_submodules",
             Command::SubmitJobWithFiles {
                 submission: Box::new(SubmitJob { spec: nested, ..*submission.clone() }),
+                gc_epoch: 3,
+            },
+        ),
+        (
+            "submit_stored_files_builds",
+            Command::SubmitJobWithFiles {
+                submission: Box::new(SubmitJob { spec: built, ..*submission.clone() }),
                 gc_epoch: 3,
             },
         ),

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use rustix::{event::PollFd, process::Signal};
 
 use crate::data::attempt_dir::{AttemptDir, Launch};
-use crate::data::compile_caches;
 use crate::shim::exec::command::{Command, FINAL_READS, OUTPUT_GRACE, Pipes};
 use crate::shim::stop_signal::{self, Delivery};
 use crate::shim::{apptainer, tree};
@@ -261,11 +260,6 @@ fn start_task(
     launch.argv.clone_from(&request.command);
     let mut env = start.env.clone();
     env.extend(task.env.clone());
-    // Each node has its own caches.
-    env.retain(|name, value| {
-        let own = job.env.get(name);
-        !compile_caches::is_default(value) || own.inspect(|it| value.clone_from(it)).is_some()
-    });
     let in_container = job.container.as_ref().map(|container| {
         let processes = ExecProcesses::new();
         launch.argv = processes.command_line(container, &request, &mut env);

@@ -1,46 +1,129 @@
 //! The state that the steps of one build share.
 
 use std::{
-    cell::Cell,
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
     ffi::OsStr,
     path::{Path, PathBuf},
     process::Command,
 };
 
-use super::tool::Tool;
-use crate::data::settings::setup::Setup;
-use drigs_core::model::{Environment, Millis, submit_context::Variables};
+use super::{
+    inputs::Inputs,
+    store::{Store, hash},
+    tool::Tool,
+    wheels::Built,
+};
+use crate::data::settings::setup::{Setup, UserVariables};
+use crate::shim::setup::{command::notice, helper::Helper};
+use crate::system::{clock::BootTime, env};
+use drigs_core::model::{Collect as _, Environment, Millis, submit_context::Variables};
 
 /// The build of one environment. Relative paths are in the job's working directory, which is the current one.
-#[derive(Clone)]
 pub struct Build<'a> {
     pub setup: &'a Setup,
     pub wanted: &'a Environment,
+    pub helper: &'a Helper,
+    /// See [`Launch::project_job`](crate::data::attempt_dir::Launch::project_job).
+    pub job: String,
     /// The dependency file, or the empty string if there is none.
     pub file: &'a str,
+    pub inputs: Inputs,
     pub is_locked: bool,
-    /// Set in a preparation. A package that is built without the job's GPUs may lack support for them, and would stay in the cache.
+    /// Set in a preparation, which only downloads.
     pub only_wheels: bool,
+    /// Whether the working directory is shown at the path of an earlier attempt.
+    pub has_earlier_path: bool,
     /// The time after which packages are ignored, unless a lock file has them.
     pub cutoff: Option<String>,
-    /// A hash of the dependency files and the options.
-    pub key: String,
     pub idle_timeout: Millis,
     /// The package manager.
     pub program: &'a Path,
     /// [`Setup::dir`], through its alias.
-    pub dir: &'a Path,
-    /// The directory of the earlier build that this one reuses.
-    pub saved: Option<PathBuf>,
-    /// Whether an optional part has failed, which a later build should try again.
-    pub is_partial: Cell<bool>,
+    pub dir: PathBuf,
     pub cache: &'a Path,
+    /// The directory of the tools' caches; see [`downloads`](crate::data::downloads).
+    pub downloads: PathBuf,
+    pub store: Store,
+    /// The job's variables, as far as the build may see them.
     pub job_env: &'a Variables,
     /// The variables that the build and the job get in addition.
     pub added: Variables,
+    /// The [packages](super::package_list) that the current step must install.
+    pub list: Vec<String>,
+    /// A hash of the packages against which dependencies are built.
+    pub packages: String,
+    /// Whether an earlier list can replace the resolution that is running, which therefore need not wait long for an index.
+    pub has_fallback: bool,
+    /// Whether the index could not be reached, so that the caches are tried first.
+    pub is_offline: Cell<bool>,
+    pub outage_began: Option<BootTime>,
+    /// The packages for which the cutoff is ignored.
+    pub undated: RefCell<BTreeSet<String>>,
+    pub built: RefCell<Built>,
+    pub outcome: RefCell<Outcome>,
+}
+
+/// What the current step knows about its result.
+#[derive(Default)]
+pub struct Outcome {
+    /// Whether a later job must run the step again, for example because an optional part could not be downloaded.
+    pub is_partial: bool,
+    /// Whether the project's own code has run, even if that installed nothing.
+    pub runs_project: bool,
+    /// The notices that every job with this result gets.
+    pub warnings: Vec<String>,
 }
 
 impl Build<'_> {
+    /// Returns a hash of the variables on which the project's own build depends: all but those that DRIGS sets.
+    pub fn variables(&self) -> String {
+        let UserVariables { named, exported, secrets, sweep } = &self.setup.variables;
+        let is_counted = |name: &String| {
+            [named, exported, secrets, sweep].iter().any(|it| it.contains(name))
+                && !self.job_env[name].contains(env::TMPDIR_PREFIX)
+                || env::is_inherited(name) && name != env::TMPDIR
+        };
+        hash(&Vec::from_iter(self.job_env.iter().filter(|it| is_counted(it.0))))
+    }
+
+    /// Returns a digest of each variable that the user has named.
+    pub fn named_variables(&self) -> Variables {
+        let UserVariables { named, secrets, sweep, .. } = &self.setup.variables;
+        let names = named.iter().chain(secrets).chain(sweep);
+        names.filter_map(|it| Some((it.clone(), hash(self.job_env.get(it)?)))).into_map()
+    }
+
+    /// Describes the GPUs, for which an extension is compiled.
+    pub fn gpus(&self) -> String {
+        format!("{:?}", (BTreeSet::from_iter(&self.setup.gpu_models), self.setup.driver))
+    }
+
+    /// Whether the job may use what `job` has built.
+    pub fn may_use(&self, job: &str) -> bool {
+        !self.wanted.rebuild || job == self.job
+    }
+
+    pub fn resolve_at(&self) -> u64 {
+        self.wanted.resolve_at.map_or(0, |it| it.0)
+    }
+
+    /// Prints a notice about the environment, also for the jobs that reuse it.
+    pub fn warn(&self, text: &str) {
+        notice(text);
+        self.outcome.borrow_mut().warnings.push(text.to_owned());
+    }
+
+    /// Returns the value that the tools get for a variable.
+    pub fn variable(&self, name: &str) -> Option<&String> {
+        self.added.get(name).or(self.job_env.get(name))
+    }
+
+    /// Returns a URL of the job's list with the credentials that the dependency files have for it.
+    pub fn with_credentials(&self, url: &str) -> String {
+        super::package_list::with_credentials(url, &self.inputs.text, &|it| self.inputs.expand(it))
+    }
+
     /// Returns a call of the package manager.
     pub fn manager(&self, subcommand: &str) -> Tool {
         self.tool(self.program, subcommand)

@@ -5,6 +5,7 @@ use std::{fs, io, path::Path};
 use super::installed;
 
 const MODULE: &str = "_drigs_bytecode";
+pub const SOURCE: &str = include_str!("bytecode.py");
 
 pub fn install(prefix: &Path, cache: &Path) -> io::Result<()> {
     // The file is read in the locale's encoding.
@@ -13,8 +14,14 @@ pub fn install(prefix: &Path, cache: &Path) -> io::Result<()> {
     let line = format!(
         "import os, sys; sys.version_info >= (3, 7) and sys.implementation.name == 'cpython' and __import__('{MODULE}').install(os.fsdecode(b'{cache}'))\n"
     );
-    installed::sites(prefix).try_for_each(|site| {
-        fs::write(site.join(format!("{MODULE}.py")), include_str!("bytecode.py"))?;
-        fs::write(site.join(format!("{MODULE}.pth")), &line)
-    })
+    for site in installed::sites(prefix) {
+        for (extension, text) in [("py", SOURCE), ("pth", &line)] {
+            // An existing file has this text, and may be a link to a saved one.
+            let path = site.join(format!("{MODULE}.{extension}"));
+            if !path.exists() {
+                fs::write(path, text)?;
+            }
+        }
+    }
+    Ok(())
 }

@@ -1,21 +1,24 @@
 //! Builds the environment of a conda file, as `conda env create` would on this worker.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fs,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{build::Build, conda_pip, micromamba::Micromamba};
+use super::{
+    build::Build,
+    conda_pip, conda_programs, installed,
+    micromamba::Micromamba,
+    requirements,
+    steps::{Packages, Step, Steps},
+};
 use crate::shim::setup::command::{SetupError, cannot, notice};
 use drigs_client::spec::dependency_file;
 use drigs_core::model::submit_context::{CONDA_PREFIX, Variables};
-
-/// The usual configuration files of micromamba and pip, relative to the home directory.
-const SETTINGS: &str = "/etc/conda/.condarc /etc/conda/condarc .condarc .conda/.condarc .mambarc /etc/pip.conf .pip/pip.conf .config/pip/pip.conf";
 
 /// The contents of `environment.yml`. Its `name` and `prefix` do not apply.
 #[derive(Debug, Deserialize)]
@@ -29,46 +32,53 @@ struct CondaFile {
 }
 
 /// Installs the file's packages and the project's own. It adds no variables.
-pub fn create(build: &mut Build<'_>) -> Result<(), SetupError> {
-    let (file, prefix) = (read(build)?, build.dir.join("conda"));
-    Micromamba::open(build, &specs(&file))?.install(&prefix)?;
-    let variables = file.variables.into_iter().flatten();
-    let variables =
-        Variables::from_iter(variables.map(|(name, it)| (name, it.unwrap_or_default())));
-    let state = prefix.join("conda-meta/state");
-    fs::write(&state, json!({"env_vars": variables}).to_string())
-        .map_err(|error| cannot("write to", &state, &error))?;
-    // pip builds with the environment's compilers.
-    let inactive = build.added.clone();
-    add_variables(build);
-    conda_pip::install(build, &file.pip)?;
-    build.added = inactive;
-    Ok(())
+pub fn install(build: &mut Build<'_>, steps: &mut Steps) -> Result<(), SetupError> {
+    let (file, prefix) = (read(build.file)?, build.dir.join("conda"));
+    // The driver decides which builds can be chosen.
+    steps.kind =
+        format!("{} {:?}", installed::kind_of_worker(&prefix), conda_programs::cuda(build));
+    let resolve = |build: &mut Build<'_>, _: Option<&Packages>| {
+        Micromamba::open(build, &specs(&file, &[]))?.solve()
+    };
+    let install = |build: &mut Build<'_>| {
+        notice(&format!("installing {} conda packages", build.list.len()));
+        Micromamba::open(build, &specs(&file, &build.list))?.install(&prefix)?;
+        let variables = file.variables.iter().flatten();
+        let variables = Variables::from_iter(
+            variables.map(|(name, it)| (name.clone(), it.clone().unwrap_or_default())),
+        );
+        let state = prefix.join("conda-meta/state");
+        Ok(fs::write(&state, json!({"env_vars": variables}).to_string())
+            .map_err(|error| cannot("write to", &state, &error))?)
+    };
+    steps.run(
+        build,
+        &Step { resolve: Some(&resolve), reveals_builds: true, ..Step::new("conda", &install) },
+    )?;
+    conda_pip::install(build, steps, &file.pip, &while_active)
 }
 
 /// Adds the variables of `conda activate`.
-pub fn activate(build: &mut Build<'_>) -> Result<(), SetupError> {
+pub fn activate(build: &mut Build<'_>) {
     add_variables(build).iter().for_each(|it| notice(it));
-    Ok(())
 }
 
-/// Whether the environment has exactly the conda packages that [`create`] would install.
-pub fn is_current(build: &Build<'_>) -> Result<bool, SetupError> {
-    let plan = Micromamba::open(build, &specs(&read(build)?))?.solve()?;
-    let name = |it: &Value| {
-        ["name", "version", "build"].map(|key| it[key].as_str().unwrap_or("")).join("-")
-    };
-    let records = build.dir.join("conda/conda-meta").read_dir().into_iter().flatten().flatten();
-    let installed =
-        records.filter_map(|it| Some(it.file_name().to_str()?.strip_suffix(".json")?.to_owned()));
-    Ok(BTreeSet::from_iter(installed) == plan.iter().map(name).collect())
+/// Returns the requirements files that the `pip:` section of `file` includes.
+pub fn included(file: &str) -> Vec<PathBuf> {
+    let lines = read(file).map(|it| it.pip).unwrap_or_default();
+    lines
+        .iter()
+        .filter_map(|it| requirements::included(it))
+        .map(|it| Path::new(".").join(file).with_file_name(it))
+        .collect()
 }
 
-/// Returns what decides the result of [`create`], besides the project's files, the job's variables and the cutoff.
-pub fn inputs(build: &Build<'_>) -> String {
-    let home = Path::new(build.job_env.get("HOME").map_or("/", String::as_str));
-    let settings = SETTINGS.split(' ').map(|it| fs::read_to_string(home.join(it)).ok());
-    format!("{:?}", (build.setup.driver, &build.setup.programs, Vec::from_iter(settings)))
+/// Calls `work` with the environment's variables, so that pip builds with its compilers.
+fn while_active(build: &mut Build<'_>, work: &mut dyn FnMut(&Build<'_>)) {
+    let inactive = build.added.clone();
+    add_variables(build);
+    work(build);
+    build.added = inactive;
 }
 
 /// Returns the warnings for the job's output.
@@ -84,13 +94,14 @@ fn add_variables(build: &mut Build<'_>) -> Vec<String> {
     warnings
 }
 
-fn specs(file: &CondaFile) -> String {
+fn specs(file: &CondaFile, pins: &[String]) -> String {
     let channels = file.channels.as_deref().unwrap_or_default();
-    json!({"channels": channels, "dependencies": file.dependencies}).to_string()
+    let dependencies = file.dependencies.iter().cloned().chain(pins.iter().map(|it| json!(it)));
+    json!({"channels": channels, "dependencies": Vec::from_iter(dependencies)}).to_string()
 }
 
-fn read(build: &Build<'_>) -> Result<CondaFile, SetupError> {
-    let text = dependency_file::read(Path::new("."), build.file);
+fn read(file: &str) -> Result<CondaFile, SetupError> {
+    let text = dependency_file::read(Path::new("."), file);
     text.and_then(|it| parse(&it.unwrap_or_default())).map_err(SetupError::of_project)
 }
 

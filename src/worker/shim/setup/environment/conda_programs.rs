@@ -57,7 +57,7 @@ fn provide(
     if let Some(program) = build.setup.programs.get(name) {
         return Ok(program.clone());
     }
-    let dir = build.cache.join(format!("drigs-{name}-{version}"));
+    let dir = build.downloads.join(format!("drigs-{name}-{version}"));
     let unwritable = |error| cannot("write to", &dir, &error);
     let _lock = cache::lock(&build.cache.join("drigs-programs.lock"), || ()).map_err(unwritable)?;
     if !dir.join("complete").exists() {

@@ -21,12 +21,11 @@ pub fn prepare(build: &Build<'_>, lines: &[String], next: Option<&Tool>) -> Resu
     if build.wanted.with.is_empty() {
         return Ok(());
     }
-    let is_option = |it: &str| {
-        it.starts_with('-')
-            && !["-e", "--editable", "--require-hashes"].iter().any(|flag| it.starts_with(flag))
-    };
     let mut pins = if lines.is_empty() { declared(build)? } else { lines.to_vec() };
-    pins.retain(|it| is_option(it) || name(it).is_some());
+    pins.retain(|it| requirements::is_option(it) || name(it).is_some());
+    let replaced =
+        Vec::from_iter(build.wanted.with.iter().filter(|it| it.contains("==")).map(|it| name(it)));
+    pins.retain(|it| name(it).is_none() || !replaced.contains(&name(it)));
     let before = freeze(build);
     install_with(build, &pins)?;
 
@@ -35,13 +34,13 @@ pub fn prepare(build: &Build<'_>, lines: &[String], next: Option<&Tool>) -> Resu
     let mut added = freeze(build);
     added.retain(|it, _| !before.contains_key(it));
     let plan = installer::output(build, next, true)?;
-    let planned = plan.lines().filter_map(|it| it.strip_prefix(" + ")?.split(" (").next());
+    let planned = installer::planned(&plan);
     let replaced =
         Vec::from_iter(planned.filter(|it| name(it).is_some_and(|it| added.contains_key(&it))));
     if replaced.is_empty() {
         return Ok(());
     }
-    pins.extend(replaced.into_iter().map(String::from));
+    pins.extend(replaced);
     build
         .manager("pip uninstall")
         .arg("--python")
@@ -76,7 +75,7 @@ fn install_with(build: &Build<'_>, pins: &[String]) -> Result<(), SetupError> {
             Err(error) if error.output.contains("build backend") => Ok(()),
             // A version in `--with` replaces the project's.
             Err(_) if package.contains(['<', '>', '=', '@']) => {
-                installer::run(build, install(build).arg(package))
+                installer::run(build, installer::unpinned(build).arg(package))
             }
             result => result,
         }

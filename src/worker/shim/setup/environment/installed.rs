@@ -1,48 +1,112 @@
 //! Reads the [records of installed packages](https://packaging.python.org/en/latest/specifications/recording-installed-packages/).
 
 use std::{
+    collections::BTreeSet,
     fs, io,
-    path::{Path, PathBuf},
+    os::unix::fs::MetadataExt as _,
+    path::{Component, Path, PathBuf},
+    time::SystemTime,
 };
 
-use super::build::Build;
-use crate::{data::cache, shim::setup::command::SetupError};
+use serde_json::Value;
+
+use super::{build::Build, package_list::local_path, requirements, snapshot, store::children};
+use crate::shim::setup::command::SetupError;
 use drigs_client::spec::dependency_file;
+use drigs_core::model::Collect as _;
 
-/// In a [`Saved`] script, stands for the environment's path.
-const PLACEHOLDER: &str = "/drigs-virtual-environment";
-
-/// A directory in the user's cache with hard links to the packages of one lock file, except those from the project's files.
-pub struct Saved {
-    path: PathBuf,
-    venv: PathBuf,
+/// Where an installed package comes from.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Origin {
+    Index,
+    /// A directory on this machine that serves as an index, as with `--find-links`. Only uv tells it from others.
+    LocalIndex,
+    Conda,
+    Archive,
+    /// With its commit, if that is recorded.
+    Repository(Option<String>),
+    /// A file or directory in the working directory.
+    Project(PathBuf),
+    /// Any other directory.
+    Directory,
 }
 
-impl Saved {
-    pub fn of(build: &Build<'_>) -> Saved {
-        let python = format!("{:?}", fs::canonicalize(build.python()).ok());
-        let name = format!("{}-{:.8}", build.key, blake3::hash(python.as_bytes()).to_hex());
-        Saved { path: build.cache.join("drigs-packages").join(name), venv: build.venv() }
+pub fn origin(package: &Path, prefix: &Path) -> Origin {
+    if fs::read(package.join("INSTALLER")).is_ok_and(|it| it.starts_with(b"conda")) {
+        return Origin::Conda;
     }
-
-    /// Adds the packages to the environment. Returns whether they were saved.
-    pub fn restore(&self) -> io::Result<bool> {
-        link_packages(&self.path, &self.venv, PLACEHOLDER, &self.venv.to_string_lossy())?;
-        Ok(self.path.exists())
+    let Some(record) = direct_url(package) else {
+        return if package.join("uv_cache.json").exists() {
+            Origin::LocalIndex
+        } else {
+            Origin::Index
+        };
+    };
+    let source = local_source(package).and_then(|it| it.canonicalize().ok());
+    let below = |dir: &Path| {
+        Some(Path::new(".").join(source.as_ref()?.strip_prefix(dir.canonicalize().ok()?).ok()?))
+    };
+    match (record["vcs_info"]["commit_id"].as_str(), below(Path::new("."))) {
+        (Some(commit), _) => Origin::Repository(Some(commit.to_owned())),
+        // pip keeps the clone of an editable package there.
+        _ if below(prefix).is_some() => Origin::Repository(None),
+        (None, Some(path)) => Origin::Project(path),
+        (None, None) if record.get("dir_info").is_some() => Origin::Directory,
+        (None, None) => Origin::Archive,
     }
+}
 
-    pub fn save(&self) -> io::Result<()> {
-        let draft = self.path.with_extension("draft");
-        fs::create_dir_all(draft.with_file_name(""))?;
-        let _lock = cache::lock(&self.path.with_extension("lock"), || ())?;
-        if self.path.exists() {
-            return Ok(());
+/// Returns the normalized name of the package with this `.dist-info` directory.
+pub fn name(package: &Path) -> Option<String> {
+    requirements::name(package.file_stem()?.to_str()?.rsplit_once('-')?.0)
+}
+
+/// Returns the headers of a package's `METADATA`.
+pub fn metadata(package: &Path) -> String {
+    let text = fs::read_to_string(package.join("METADATA")).unwrap_or_default();
+    String::from_iter(text.lines().take_while(|it| !it.is_empty()).map(|it| format!("{it}\n")))
+}
+
+/// Returns each `.dist-info` directory, with a number that changes when the package is installed again.
+pub fn versions(prefix: &Path) -> BTreeSet<(PathBuf, u64)> {
+    packages(prefix)
+        .map(|it| (it.clone(), it.join("RECORD").metadata().map_or(0, |it| it.ino())))
+        .into_set()
+}
+
+/// Returns a text that differs for environments with other versions or commits.
+pub fn summary(prefix: &Path) -> String {
+    let packages =
+        packages(prefix).map(|it| format!("{:?}", (it.strip_prefix(prefix), origin(&it, prefix))));
+    String::from_iter(packages.into_set())
+}
+
+/// Returns a text that differs if the project's packages have installed other files. Editable ones install none of their sources.
+pub fn own_contents(prefix: &Path) -> String {
+    let mut files = BTreeSet::new();
+    for (package, source) in from_dirs(prefix) {
+        let is_editable = direct_url(&package).is_some_and(|it| it["dir_info"]["editable"] == true);
+        let record = fs::read_to_string(package.join("RECORD")).unwrap_or_default();
+        // Scripts and metadata have the attempt's path, as have the files that point to an editable package.
+        for row in record.lines().filter(|it| !it.starts_with("../") && !it.contains(".dist-info/"))
+        {
+            let (name, hash) = row.split_once(',').unwrap_or_default();
+            if !is_editable && !hash.starts_with(',') {
+                files.insert(row.to_owned());
+            } else if !name.ends_with(".pyc") {
+                let contents = fs::read(package.with_file_name(name)).unwrap_or_default();
+                let contents = snapshot::replace(&contents, &source.to_string_lossy(), "");
+                files.insert(format!("{name},{}", blake3::hash(&contents)));
+            }
         }
-        crate::data::attempt_dir::remove_tree(&draft).and_then(|()| fs::create_dir(&draft))?;
-        link_packages(&self.venv, &draft, &self.venv.to_string_lossy(), PLACEHOLDER)?;
-        cache::sync(&draft)?;
-        fs::rename(draft, &self.path)
     }
+    String::from_iter(files)
+}
+
+/// Describes the Python in `prefix` and the system, for which packages are chosen.
+pub fn kind_of_worker(prefix: &Path) -> String {
+    let python = sites(prefix).next().and_then(|it| Some(it.parent()?.file_name()?.to_owned()));
+    format!("{python:?} {} {}", std::env::consts::ARCH, crate::system::sys::libc_version())
 }
 
 /// Returns the `.dist-info` directory of the package that was installed from `dir`.
@@ -59,20 +123,50 @@ pub fn from_dirs(prefix: &Path) -> impl Iterator<Item = (PathBuf, PathBuf)> + us
     })
 }
 
-/// Returns the files of a package, relative to its `site-packages`.
-pub fn files(package: &Path) -> io::Result<Vec<String>> {
-    let mut rows = csv::ReaderBuilder::new()
+/// Returns the files of a package, relative to `prefix`.
+pub fn paths(package: &Path, prefix: &Path) -> Vec<PathBuf> {
+    let rows = csv::ReaderBuilder::new()
         .has_headers(false)
         .flexible(true)
-        .from_path(package.join("RECORD"))?;
-    rows.records().map(|row| Ok(row?[0].to_owned())).collect()
+        .from_path(package.join("RECORD"));
+    let site = package.strip_prefix(prefix).unwrap_or(package).with_file_name("");
+    let resolve = |row: csv::StringRecord| {
+        Path::new(&row[0]).components().fold(site.clone(), |path, it| match it {
+            Component::ParentDir => path.parent().unwrap_or(&path).to_owned(),
+            other => path.join(other),
+        })
+    };
+    rows.into_iter().flat_map(csv::Reader::into_records).flatten().map(resolve).collect()
+}
+
+/// Writes the current timestamps of `source` to the `uv_cache.json` of `package`, so that `uv run` does not build it again.
+pub fn mark_current(package: &Path, source: &Path) -> io::Result<()> {
+    let path = package.join("uv_cache.json");
+    let mut info: serde_json::Map<_, _> = serde_json::from_slice(&fs::read(&path)?)?;
+    for file in
+        ["setup.py", "pyproject.toml"].map(|it| source.join(it)).iter().filter(|it| it.exists())
+    {
+        // uv takes the latest change among several files, so this makes one the latest.
+        fs::set_permissions(file, file.metadata()?.permissions())?;
+        let stat = file.metadata()?;
+        let time = std::time::Duration::new(stat.ctime().unsigned_abs(), stat.ctime_nsec() as u32);
+        info.insert("timestamp".into(), serde_json::to_value(SystemTime::UNIX_EPOCH + time)?);
+    }
+    for (name, time) in
+        info.get_mut("directories").and_then(|it| it.as_object_mut()).into_iter().flatten()
+    {
+        if let Ok(stat) = source.join(name).metadata() {
+            *time = stat.created().map_or(Ok(stat.ino().into()), serde_json::to_value)?;
+        }
+    }
+    // The file may be a link to the saved one.
+    fs::remove_file(&path)?;
+    fs::write(path, serde_json::to_vec(&info)?)
 }
 
 /// Fails if the package from `dir` lacks one of the job's extras, about which pip and uv only warn.
 pub fn require_extras(build: &Build<'_>, dir: &Path) -> Result<(), SetupError> {
-    let metadata = from_dir(build, dir)
-        .and_then(|it| fs::read_to_string(it.join("METADATA")).ok())
-        .unwrap_or_default();
+    let metadata = from_dir(build, dir).map(|it| metadata(&it)).unwrap_or_default();
     let known =
         metadata.lines().filter_map(|it| it.strip_prefix("Provides-Extra: ").map(str::to_owned));
     dependency_file::require_extras(&build.wanted.extras, &Vec::from_iter(known))
@@ -81,50 +175,22 @@ pub fn require_extras(build: &Build<'_>, dir: &Path) -> Result<(), SetupError> {
 
 /// Returns the `.dist-info` directories of an environment.
 pub fn packages(venv: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    sites(venv).flat_map(list).filter(|it| it.extension().is_some_and(|it| it == "dist-info"))
+    sites(venv)
+        .flat_map(|it| children(&it))
+        .filter(|it| it.extension().is_some_and(|it| it == "dist-info"))
 }
 
 /// Returns the `site-packages` directories of an environment.
 pub fn sites(prefix: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    let dirs = list(prefix.join("lib")).filter(|it| !it.is_symlink());
+    let dirs = children(&prefix.join("lib")).filter(|it| !it.is_symlink());
     dirs.map(|it| it.join("site-packages")).filter(|it| it.is_dir())
 }
 
-fn list(dir: PathBuf) -> impl Iterator<Item = PathBuf> {
-    dir.read_dir().into_iter().flatten().flatten().map(|it| it.path())
+fn direct_url(package: &Path) -> Option<Value> {
+    serde_json::from_slice(&fs::read(package.join("direct_url.json")).ok()?).ok()
 }
 
 /// Returns the file or directory from which a package was installed.
 fn local_source(package: &Path) -> Option<PathBuf> {
-    let origin: serde_json::Value =
-        serde_json::from_slice(&fs::read(package.join("direct_url.json")).ok()?).ok()?;
-    let path = origin["url"].as_str()?.strip_prefix("file://")?;
-    Some(percent_encoding::percent_decode_str(path).decode_utf8_lossy().into_owned().into())
-}
-
-/// Links the files of the packages that have no [`local_source`]. Scripts are copied, with `new` in place of the path `old`.
-fn link_packages(from: &Path, to: &Path, old: &str, new: &str) -> io::Result<()> {
-    for package in packages(from).filter(|it| local_source(it).is_none()) {
-        let site = package.strip_prefix(from).expect("it was listed there").with_file_name("");
-        fs::create_dir_all(to.join(&site))?;
-        for name in files(&package)? {
-            let name = site.join(name);
-            let (source, target) = (from.join(&name), to.join(&name));
-            // Two packages can list one file, and one can list bytecode that was never written.
-            if target.exists() || !source.is_file() {
-                continue;
-            }
-            fs::create_dir_all(target.with_file_name(""))?;
-            let script = name
-                .with_file_name("")
-                .ends_with("../bin")
-                .then(|| fs::read_to_string(&source).ok())
-                .flatten();
-            if script.is_some() || fs::hard_link(&source, &target).is_err() {
-                fs::copy(&source, &target)?;
-            }
-            script.into_iter().try_for_each(|text| fs::write(&target, text.replace(old, new)))?;
-        }
-    }
-    Ok(())
+    local_path(direct_url(package).filter(|it| it.get("vcs_info").is_none())?["url"].as_str()?)
 }

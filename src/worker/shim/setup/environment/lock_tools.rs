@@ -8,20 +8,35 @@ use std::{
 
 use super::{
     build::Build,
-    extensions, hints,
-    installed::{self, Saved},
-    installer,
-    memo::Memo,
-    pip, requirements,
+    extensions, hints, installer, pip, requirements,
+    steps::{Step, Steps},
     tool::{Tool, is_workers_fault, mentions},
-    uv,
+    tool_cache::Layout,
+    uv::{self, Venv},
+    wheels,
 };
-use crate::shim::setup::command::{SetupError, cannot, notice};
+use crate::shim::setup::command::{SetupError, cannot};
 use drigs_client::spec::dependency_file::{Lock, Manifest};
 use drigs_core::model::LockTool;
 
+/// The directory of the environment with a link to the tool.
+const TOOLS: &str = "drigs-tools";
+
+/// Runs the first step of a lock's environment.
+pub fn create_venv(
+    build: &mut Build<'_>,
+    steps: &mut Steps,
+    is_seeded: bool,
+) -> Result<(), SetupError> {
+    let lock = Lock::read(Path::new("."), build.file).map_err(SetupError::of_project)?;
+    uv::create_venv(
+        build,
+        steps,
+        Venv { is_project: true, supported: lock.python.as_deref(), is_seeded },
+    )
+}
+
 pub fn install_pylock(build: &Build<'_>) -> Result<(), SetupError> {
-    create_venv(build)?;
     let mut install = pip::install(build).arg("-r").arg(build.path()).args(build.extras("--extra"));
     install.command.env("UV_PREVIEW_FEATURES", "pylock");
     extensions::prepare(build, &[], Some(&install))?;
@@ -37,50 +52,75 @@ pub fn install_pylock(build: &Build<'_>) -> Result<(), SetupError> {
     Ok(())
 }
 
-/// Lets `tool` install its lock file. These tools unpack every package again, so what they installed is [`Saved`].
-pub fn install(build: &mut Build<'_>, tool: LockTool) -> Result<(), SetupError> {
-    create_venv(build)?;
+/// Lets `tool` install its lock file. These tools unpack every package again, so the project's own package is a step of its own.
+pub fn install(build: &mut Build<'_>, steps: &mut Steps, tool: LockTool) -> Result<(), SetupError> {
+    // The older locks of Poetry and Pipenv leave out pip and setuptools.
+    create_venv(build, steps, tool != LockTool::Pdm)?;
     configure(build, tool);
-    let build = &*build;
-    let manifest = Manifest::read(Path::new("."), build.file)?;
-    let saved = Saved::of(build);
-    let is_cached = saved.restore().map_err(|error| cannot("write to", build.dir, &error))?;
-    // Has the tool's path if the saved packages are all that it installs.
-    let complete = Memo::new(build, "complete", &build.python().canonicalize().ok());
-    let known = complete.text().map(PathBuf::from).filter(|it| is_cached && it.exists());
+    let (manifest, link) =
+        (Manifest::read(Path::new("."), build.file)?, build.venv().join(TOOLS).join(name(tool)));
     // PDM's hooks run for each job, and may import the project's package.
     let has_hooks = tool == LockTool::Pdm
         && manifest
             .list(&["tool", "pdm", "scripts"])
             .iter()
             .any(|it| it == "pre_install" || it == "post_install");
-    let program =
-        known.map_or_else(|| install_dependencies(build, tool, is_cached, has_hooks), Ok)?;
-    if !is_cached {
-        match saved.save() {
-            Ok(()) if has_hooks || has_unsaved_packages(build) => {}
-            Ok(()) => complete.set(program.as_os_str().as_encoded_bytes()),
-            Err(error) => notice(&format!(
-                "warning: later jobs install these packages again: {}",
-                cannot("write to", build.cache, &error)
-            )),
+    let install = |build: &mut Build<'_>| {
+        build.outcome.borrow_mut().is_partial = has_hooks;
+        let (variable, lock) =
+            (cache_variable(tool), fs::read_to_string(build.path()).unwrap_or_default());
+        let main = PathBuf::from(build.variable(&variable).expect("`configure` sets it"));
+        let layout = if tool == LockTool::Poetry { Layout::Poetry(&lock) } else { Layout::Pip };
+        let program = wheels::with_cache(build, (&main, layout), &build.packages, &mut |cache| {
+            install_dependencies(build, tool, (&variable, cache), has_hooks)
+        })?;
+        let linked = fs::create_dir(link.with_file_name("")).and_then(|()| symlink(program, &link));
+        Ok(linked.map_err(|error| cannot("create", &link, &error))?)
+    };
+    steps.run(build, &Step::new("lock", &install))?;
+    let install = |build: &mut Build<'_>| {
+        match own_package(tool, &manifest) {
+            Some(Installer::Tool) => {
+                build.outcome.borrow_mut().runs_project = true;
+                let program = link.read_link().map_err(|error| cannot("read", &link, &error))?;
+                let install =
+                    call(build, &program, "install").args(["--no-interaction", "--only-root"]);
+                install.run().unwrap_or_else(|error| pip::skip_own_package(build, &error));
+            }
+            Some(Installer::Uv) | None => pip::try_own_package(build, false),
         }
+        Ok(())
+    };
+    match own_package(tool, &manifest)
+        .filter(|it| *it == Installer::Tool || pip::own_dir(build).is_some())
+    {
+        Some(installer) => steps.run(
+            build,
+            &Step { reveals_builds: installer == Installer::Uv, ..Step::new("project", &install) },
+        ),
+        None => Ok(()),
     }
-    let dir = build.venv().join("drigs-tools");
-    fs::create_dir(&dir)
-        .and_then(|()| symlink(&program, dir.join(name(tool))))
-        .map_err(|error| cannot("create", &dir, &error))?;
-    try_own_package(build, tool, &program, &manifest);
-    Ok(())
 }
 
-/// Returns the program that installed them.
+/// What installs the project's own package.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Installer {
+    Tool,
+    Uv,
+}
+
+/// Returns the program that installed them. `cache` is the tool's variable for its cache, and the value.
 fn install_dependencies(
     build: &Build<'_>,
     tool: LockTool,
-    is_cached: bool,
+    cache: (&str, &Path),
     has_hooks: bool,
 ) -> Result<PathBuf, SetupError> {
+    let call = |build, program: &Path, subcommand| {
+        let mut tool = call(build, program, subcommand);
+        tool.command.env(cache.0, cache.1);
+        tool
+    };
     let program = provide(
         build,
         tool,
@@ -91,9 +131,7 @@ fn install_dependencies(
             LockTool::Pipenv => "",
         },
     )?;
-    if !is_cached {
-        prepare(build, tool, &program)?;
-    }
+    prepare(build, tool, &program)?;
     let install = |program: &Path| match tool {
         LockTool::Poetry => call(build, program, "install")
             .args(["--no-interaction", "--no-root"])
@@ -139,15 +177,13 @@ fn install_dependencies(
     }
 }
 
-/// Does what precedes the first installation of a lock.
+/// Does what precedes the installation of a lock.
 fn prepare(build: &Build<'_>, tool: LockTool, program: &Path) -> Result<(), SetupError> {
-    if tool != LockTool::Pdm {
-        // Their older locks leave out pip and setuptools.
-        pip::seed(build)?;
-    } else if Path::new(call(build, program, "info").arg("--python").read()?.trim())
-        .parent()
-        .and_then(|it| it.canonicalize().ok())
-        != build.venv().join("bin").canonicalize().ok()
+    if tool == LockTool::Pdm
+        && Path::new(call(build, program, "info").arg("--python").read()?.trim())
+            .parent()
+            .and_then(|it| it.canonicalize().ok())
+            != build.venv().join("bin").canonicalize().ok()
     {
         // PDM makes an environment of its own instead of failing.
         return Err(SetupError::of_project("`requires-python` in pyproject.toml excludes this Python; choose another with --python".into()));
@@ -190,37 +226,28 @@ fn relock(build: &Build<'_>, install: Tool) -> Result<(), SetupError> {
     }
 }
 
-fn try_own_package(build: &Build<'_>, tool: LockTool, program: &Path, manifest: &Manifest) {
+fn own_package(tool: LockTool, manifest: &Manifest) -> Option<Installer> {
     let text = |path: &[&str]| manifest.get(path).and_then(|it| it.as_str());
     let is_off = |path: &[&str]| manifest.get(path).and_then(|it| it.as_bool()) == Some(false);
     match tool {
-        LockTool::Poetry if is_off(&["tool", "poetry", "package-mode"]) => {}
+        LockTool::Poetry if is_off(&["tool", "poetry", "package-mode"]) => None,
         // Poetry does not use the project's build backend, which may be missing or obsolete. Poetry 1 also ignores `project`.
         LockTool::Poetry
             if !manifest.is_package
                 || manifest.has_project() && text(&["tool", "poetry", "name"]).is_some()
                 || text(&["build-system", "build-backend"]) != Some("poetry.core.masonry.api") =>
         {
-            let install = call(build, program, "install").args(["--no-interaction", "--only-root"]);
-            install.run().unwrap_or_else(|error| pip::skip_own_package(build, &error));
+            Some(Installer::Tool)
         }
         LockTool::Pdm
             if is_off(&["tool", "pdm", "distribution"])
                 || text(&["tool", "pdm", "package-type"]) == Some("application")
-                || text(&["project", "name"]).is_none_or(str::is_empty) => {}
-        LockTool::Poetry | LockTool::Pdm | LockTool::Pipenv => pip::try_own_package(build, false),
+                || text(&["project", "name"]).is_none_or(str::is_empty) =>
+        {
+            None
+        }
+        LockTool::Poetry | LockTool::Pdm | LockTool::Pipenv => Some(Installer::Uv),
     }
-}
-
-/// Whether a package is from the project's files, or has no list of its files.
-fn has_unsaved_packages(build: &Build<'_>) -> bool {
-    let site =
-        installed::packages(&build.venv()).next().and_then(|it| it.parent()?.read_dir().ok());
-    site.into_iter().flatten().flatten().any(|it| {
-        it.file_name().to_string_lossy().contains(".egg")
-            || fs::read_to_string(it.path().join("direct_url.json"))
-                .is_ok_and(|it| mentions(&it, "\"file:|\"editable\""))
-    })
 }
 
 fn of_project(error: SetupError) -> SetupError {
@@ -239,9 +266,8 @@ fn call(build: &Build<'_>, program: &Path, subcommand: &str) -> Tool {
     call
 }
 
-fn create_venv(build: &Build<'_>) -> Result<(), SetupError> {
-    let lock = Lock::read(Path::new("."), build.file).map_err(SetupError::of_project)?;
-    uv::create_venv(build, true, lock.python.as_deref())
+fn cache_variable(tool: LockTool) -> String {
+    format!("{}_CACHE_DIR", name(tool).to_uppercase())
 }
 
 fn name(tool: LockTool) -> &'static str {
@@ -262,12 +288,9 @@ fn configure(build: &mut Build<'_>, tool: LockTool) {
         LockTool::Pipenv => vec![("PIPENV_NOSPIN", "1")],
     };
     settings.into_iter().for_each(|(name, value)| build.set_default(name, value));
-    build.set_default(
-        &format!("{}_CACHE_DIR", name.to_uppercase()),
-        build.cache.join(name).display(),
-    );
-    build.set_default("UV_TOOL_DIR", build.cache.join("uv-tools").display());
-    build.append_to_path(&build.venv().join("drigs-tools"));
+    build.set_default(&cache_variable(tool), build.downloads.join(name).display());
+    build.set_default("UV_TOOL_DIR", build.downloads.join("uv-tools").display());
+    build.append_to_path(&build.venv().join(TOOLS));
 }
 
 /// Installs the tool into the user's cache, and returns its path.

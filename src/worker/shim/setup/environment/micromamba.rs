@@ -17,67 +17,83 @@ use crate::shim::setup::command::{SetupError, cannot, notice};
 
 const SPECS: &str = "conda.yml";
 const INDEXES: &str = "pkgs/cache";
-/// A file among the cached indexes, which says that they may lack packages.
-const FILTERED: &str = "filtered";
-/// By default, micromamba uses outdated indexes, with which the nodes of a job would get different packages.
+/// By default, micromamba uses outdated indexes.
 const FRESH: &str = "--repodata-ttl=0";
 /// Keeps micromamba from updating its cached indexes.
-const CACHED: &str = "--repodata-ttl=86400";
+const CACHED: &str = "--repodata-ttl=315360000";
 /// conda reads a larger timestamp, which would be after the year 9999, as milliseconds.
 const MAX_SECONDS: u64 = 253_402_300_799;
 
-/// A user's micromamba, with the sole use of its cache.
+/// A user's micromamba.
 pub struct Micromamba<'a> {
     build: &'a Build<'a>,
     program: PathBuf,
     root: PathBuf,
-    /// Its own locks do not suffice for parallel downloads (mamba-org/mamba#3602).
-    _lock: File,
+    /// Whether `root` is the attempt's own, and its indexes lack the packages after the cutoff.
+    is_filtered: bool,
 }
 
 impl<'a> Micromamba<'a> {
     /// `specs` is the text of a conda file.
     pub fn open(build: &'a Build<'a>, specs: &str) -> Result<Self, SetupError> {
         let program = conda_programs::micromamba(build)?;
-        let root = build.cache.join("micromamba");
-        let wait = || notice("waiting for another task that installs conda packages");
-        let _lock = fs::write(build.dir.join(SPECS), specs)
-            .and_then(|()| cache::lock(&root.with_extension("lock"), wait))
-            .map_err(|error| cannot("write to", &root, &error))?;
-        Ok(Micromamba { build, program, root, _lock })
+        fs::write(build.dir.join(SPECS), specs)
+            .map_err(|error| cannot("write to", &build.dir, &error))?;
+        Ok(Micromamba {
+            build,
+            program,
+            root: build.downloads.join("micromamba"),
+            is_filtered: false,
+        })
     }
 
+    /// Installs specs that name each package exactly, so that any index which has them will do.
     pub fn install(&self, prefix: &Path) -> Result<(), SetupError> {
-        notice(&format!("installing {} conda packages", self.solve()?.len()));
+        // Its own locks do not suffice for parallel downloads (mamba-org/mamba#3602).
+        let _lock = self.lock("lock", "waiting for another task that installs conda packages")?;
         // Without this flag, the installed files have the path with its symbolic links resolved.
-        self.create(prefix).args([CACHED, "--relocate-prefix"]).arg(prefix).run()
+        let install = |ttl| self.create(prefix).args([ttl, "--relocate-prefix"]).arg(prefix).run();
+        install(CACHED).or_else(|_| {
+            remove_tree(prefix).map_err(|error| cannot("delete", prefix, &error))?;
+            install(FRESH)
+        })
     }
 
-    /// Returns the records of the packages to install.
-    pub fn solve(&self) -> Result<Vec<Value>, SetupError> {
-        let indexes = self.root.join(INDEXES);
-        let unwritable = |error| cannot("write to", &indexes, &error);
-        if self.is_filtered() {
-            remove_tree(&indexes).map_err(unwritable)?;
-        }
-        let cutoff = self.build.wanted.resolve_at.map_or(u64::MAX, |it| it.0 / 1000);
+    /// Returns `NAME=VERSION=BUILD` for each package to install.
+    pub fn solve(self) -> Result<Vec<String>, SetupError> {
+        let cutoff = self.build.wanted.resolve_at.map_or(u64::MAX, |it| it.0);
         let is_allowed = |plan: &[Value]| !plan.iter().any(|it| is_newer(it, cutoff));
-        let plan = self.plan(FRESH)?;
-        if is_allowed(&plan) {
-            return Ok(plan);
+        let lock =
+            self.lock("indexes.lock", "waiting for another task that updates the conda indexes")?;
+        let mut plan = self.plan(FRESH)?;
+        drop(lock);
+        if !is_allowed(&plan) {
+            notice("choosing again without the conda packages that are newer than --resolve-at");
+            let own = Micromamba { root: self.build.store.temporary(), is_filtered: true, ..self };
+            own.plan(FRESH)?;
+            let indexes = own.root.join(INDEXES);
+            filter_indexes(&indexes, cutoff)
+                .map_err(|error| cannot("write to", &indexes, &error))?;
+            let filtered = own.plan(CACHED);
+            let _ = remove_tree(&own.root);
+            plan = match filtered {
+                Ok(plan) if is_allowed(&plan) => plan,
+                Err(error) if !error.is_final => return Err(error),
+                Ok(_) | Err(_) => {
+                    let message = "a required conda package is newer than --resolve-at; give a later date, or `now`";
+                    return Err(SetupError::of_project(message.into()));
+                }
+            };
         }
-        notice("choosing again without the conda packages that are newer than --resolve-at");
-        let emptied = remove_tree(&indexes).and_then(|()| fs::create_dir_all(&indexes));
-        emptied.and_then(|()| fs::write(indexes.join(FILTERED), "")).map_err(unwritable)?;
-        self.plan(FRESH)?;
-        filter_indexes(&indexes, cutoff).map_err(unwritable)?;
-        match self.plan(CACHED) {
-            Ok(plan) if is_allowed(&plan) => Ok(plan),
-            Err(error) if !error.is_final => Err(error),
-            Ok(_) | Err(_) => Err(SetupError::of_project(String::from(
-                "a required conda package is newer than --resolve-at; give a later date, or `now`",
-            ))),
-        }
+        let line = |it: &Value| {
+            ["name", "version", "build"].map(|key| it[key].as_str().unwrap_or("")).join("=")
+        };
+        Ok(Vec::from_iter(std::collections::BTreeSet::from_iter(plan.iter().map(line))))
+    }
+
+    fn lock(&self, extension: &str, waiting: &str) -> Result<File, String> {
+        cache::lock(&self.root.with_extension(extension), || notice(waiting))
+            .map_err(|error| cannot("write to", &self.root, &error))
     }
 
     fn plan(&self, ttl: &str) -> Result<Vec<Value>, SetupError> {
@@ -93,19 +109,15 @@ impl<'a> Micromamba<'a> {
 
     fn create(&self, prefix: &Path) -> Tool {
         let mut tool = conda_programs::create(self.build, &self.program, &self.root, prefix);
-        tool.command.envs(self.is_filtered().then_some(("MAMBA_USE_SHARDED_REPODATA", "false")));
+        tool.command.envs(self.is_filtered.then_some(("MAMBA_USE_SHARDED_REPODATA", "false")));
         tool.arg("--file").arg(self.build.dir.join(SPECS))
-    }
-
-    fn is_filtered(&self) -> bool {
-        self.root.join(INDEXES).join(FILTERED).exists()
     }
 }
 
-/// Whether the package of an index's record was built at or after `cutoff`, which is in seconds. Old records have no time.
+/// Whether the package of an index's record was built at or after `cutoff`, which is in milliseconds. Old records have no time.
 fn is_newer(record: &Value, cutoff: u64) -> bool {
     let time = record["timestamp"].as_u64().unwrap_or(0);
-    cutoff <= if time > MAX_SECONDS { time / 1000 } else { time }
+    cutoff <= if time > MAX_SECONDS { time } else { time * 1000 }
 }
 
 fn filter_indexes(dir: &Path, cutoff: u64) -> io::Result<()> {
@@ -157,7 +169,8 @@ mod tests {
             json!({"info": {"subdir": "noarch"}, "packages": list(1), "packages.conda": list(1000)})
         };
         for cutoff in START - 1..=START + 9 {
-            let filtered = filter(index_at(START + 9).to_string().as_bytes(), cutoff).unwrap();
+            let filtered =
+                filter(index_at(START + 9).to_string().as_bytes(), cutoff * 1000).unwrap();
             assert_eq!(serde_json::from_slice::<Value>(&filtered).unwrap(), index_at(cutoff));
         }
     }

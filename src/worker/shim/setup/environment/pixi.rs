@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::symlink, path::Path};
 
 use serde::Deserialize;
 
-use super::{build::Build, conda_programs};
+use super::{build::Build, conda_programs, store::Key, tool_cache::Layout, wheels};
 use crate::shim::setup::command::{SetupError, cannot, notice};
 use drigs_core::model::submit_context::Variables;
 
@@ -53,7 +53,7 @@ pub fn install_conda_file(build: &mut Build<'_>, missing: &SetupError) -> Result
 
 /// Installs the workspace's default environment, and adds its variables.
 fn activate(build: &mut Build<'_>, workspace: &Path) -> Result<(), SetupError> {
-    build.set_default("PIXI_CACHE_DIR", build.cache.join("pixi").display());
+    build.set_default("PIXI_CACHE_DIR", build.downloads.join("pixi").display());
     build.set_default("PIXI_TLS_ROOT_CERTS", "system");
     let program = conda_programs::pixi(build)?;
     if program != build.program {
@@ -68,9 +68,23 @@ fn activate(build: &mut Build<'_>, workspace: &Path) -> Result<(), SetupError> {
     };
     // Checking a lock downloads nothing, so its failure does not depend on the worker.
     let is_invalid = || build.is_locked && hook().arg("--no-install").check().is_err();
-    let json = hook()
-        .read()
-        .map_err(|error| SetupError { is_final: error.is_final || is_invalid(), ..error })?;
+    // An empty entry says that the packages were downloaded. Until then, the tasks take turns.
+    let key =
+        Key { kind: "pixi", group: build.inputs.request.clone(), name: build.inputs.all.clone() };
+    let is_new = || build.store.find::<()>(&key, &mut |_| true).is_none();
+    let lock = is_new().then(|| build.store.lock(&key.name)).transpose();
+    let lock = lock.map_err(|error| cannot("write to", build.cache, &error))?.filter(|_| is_new());
+    let main = Path::new(build.variable("PIXI_CACHE_DIR").expect("it is set above"));
+    let json = wheels::with_cache(build, (main, Layout::Pixi), &build.inputs.all, &mut |cache| {
+        let mut hook = hook();
+        hook.command.env("PIXI_CACHE_DIR", cache);
+        hook.read()
+    });
+    let json =
+        json.map_err(|error| SetupError { is_final: error.is_final || is_invalid(), ..error })?;
+    // Without the entry, later tasks merely take turns.
+    lock.iter().for_each(|_| _ = build.store.save(&key, &mut |_| Ok(())));
+    drop(lock);
     let activation: Activation = serde_json::from_str(&json)
         .map_err(|error| format!("cannot read the output of `pixi shell-hook`: {error}"))?;
     // The job's own variables, such as its GPUs and ranks, take precedence over the project's.

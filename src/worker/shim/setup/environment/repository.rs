@@ -2,17 +2,11 @@
 //! the same version. Its commits are empty. A variable such as `SETUPTOOLS_SCM_PRETEND_VERSION` would serve only one backend, and
 //! would also apply to dependencies (pypa/setuptools-scm#321).
 
-use std::{
-    collections::BTreeSet,
-    fmt::Write as _,
-    fs, io,
-    os::unix::fs::symlink,
-    path::{Path, PathBuf},
-};
+use std::{fmt::Write as _, fs, io, os::unix::fs::symlink, path::Path};
 
 use cap_std::{ambient_authority, fs::Dir};
 
-use super::{build::Build, memo::Memo};
+use super::build::Build;
 use crate::shim::setup::command::{SetupError, cannot};
 use drigs_core::model::{GitHistory, GitState};
 
@@ -31,18 +25,10 @@ pub(super) fn create(build: &Build<'_>, git: &GitState) -> Result<(), SetupError
         };
         let failed = |error: io::Error| cannot("create", &repository, &error);
         let _ = [".git", UNTRACKED].map(|it| fs::remove_file(root.join(it)));
-        let memo = Memo::new(build, &format!("git {name}"), &(git, SCRIPT, list(root)));
-        if let Some(archive) = memo.get() {
-            tar::Archive::new(&archive[..]).unpack(&repository).map_err(failed)?;
-        } else {
-            generate(build, root, &repository, git, history)?;
-            if !repository.exists() {
-                // The script has warned that there is no Git.
-                break;
-            }
-            let mut archive = tar::Builder::new(Vec::new());
-            archive.append_dir_all(".", &repository).map_err(failed)?;
-            memo.set(&archive.into_inner().map_err(failed)?);
+        generate(build, root, &repository, git, history)?;
+        if !repository.exists() {
+            // The script has warned that there is no Git.
+            break;
         }
         // Some builds ask Git only if this is a directory.
         symlink(&repository, root.join(".git")).map_err(failed)?;
@@ -68,17 +54,6 @@ fn all(git: &GitState) -> impl Iterator<Item = (&str, &GitState)> {
     [(".", git)].into_iter().chain(submodules.map(|(path, it)| (path.as_str(), it)))
 }
 
-fn list(dir: &Path) -> BTreeSet<PathBuf> {
-    let mut files = BTreeSet::new();
-    for entry in dir.read_dir().into_iter().flatten().flatten() {
-        match entry.file_type().is_ok_and(|it| it.is_dir()) {
-            true => files.extend(list(&entry.path())),
-            false => _ = files.insert(entry.path()),
-        }
-    }
-    files
-}
-
 fn generate(
     build: &Build<'_>,
     root: &Path,
@@ -96,7 +71,7 @@ fn generate(
     fs::write(&path, stream).map_err(|error| cannot("write to", &path, &error))?;
     let mut script = build.tool("/bin/sh", "-ec").args([SCRIPT, "sh"]);
     script.name = String::from("the creation of the Git repository");
-    script.command.env_clear().env("PATH", &build.added["PATH"]).env("dir", build.dir).envs([
+    script.command.env_clear().env("PATH", &build.added["PATH"]).env("dir", &build.dir).envs([
         ("commit", git.commit.to_lowercase()),
         ("time", history.time.to_string()),
         ("abbrev", history.abbrev.clamp(4, 40).to_string()),

@@ -14,31 +14,64 @@ use drigs_core::model::Collect as _;
 /// Returns the lines of a file and of those that it includes, without comments and without the options of single requirements.
 /// Leaves out what cannot be read, which uv reports.
 pub fn read(file: &Path) -> Vec<String> {
-    let (mut lines, mut files, mut seen) = (Vec::new(), vec![file.to_owned()], BTreeSet::new());
+    let bare = |line: String| {
+        if line.starts_with('-') {
+            line
+        } else {
+            line.split(" --").next().unwrap_or_default().trim().to_owned()
+        }
+    };
+    traverse(file).1.into_iter().map(bare).collect()
+}
+
+/// Like [`read`], with the options of single requirements.
+pub fn read_whole(file: &Path) -> Vec<String> {
+    traverse(file).1
+}
+
+/// Returns the file, and those that it includes.
+pub fn files(file: &Path) -> Vec<PathBuf> {
+    traverse(file).0
+}
+
+/// Returns the directory that a line installs, as written.
+pub fn directory(line: &str) -> Option<PathBuf> {
+    let path = ["--editable", "-e"].iter().find_map(|it| line.strip_prefix(it)).unwrap_or(line);
+    let path = Path::new(path.trim_start_matches('=').split(['[', ';']).next()?.trim());
+    (name(line).is_none() && path.is_dir()).then(|| path.to_owned())
+}
+
+/// Whether a line is an option that applies to all requirements, such as an index.
+pub fn is_option(line: &str) -> bool {
+    line.starts_with('-')
+        && !["-e", "--editable", "--require-hashes"].iter().any(|it| line.starts_with(it))
+}
+
+fn traverse(file: &Path) -> (Vec<PathBuf>, Vec<String>) {
+    let (mut found, mut lines) = (Vec::new(), Vec::new());
+    let (mut files, mut seen) = (vec![file.to_owned()], BTreeSet::new());
     while let Some(file) = files.pop() {
         if !file.canonicalize().is_ok_and(|it| seen.insert(it)) {
             continue;
         }
         let text = dependency_file::read(Path::new("."), &file.to_string_lossy()).ok().flatten();
         for line in split(&text.unwrap_or_default()) {
-            match ["--requirement", "--constraint", "-r", "-c"]
-                .iter()
-                .find_map(|it| line.strip_prefix(it))
-            {
-                Some(name) => {
-                    files.push(file.with_file_name(name.trim_matches([' ', '=', '"', '\''])))
-                }
+            match included(&line) {
+                Some(name) => files.push(file.with_file_name(name)),
                 None => lines.push(line),
             }
         }
+        found.push(file);
     }
-    lines
+    (found, lines)
 }
 
-/// Whether the lines of [`read`] mean the same as the file: it includes no other, has no hashes, and is in the current directory.
-pub fn is_plain(file: &Path) -> bool {
-    let is_same = |text: String| !text.contains("--hash") && split(&text) == read(file);
-    file.parent() == Some(Path::new(".")) && fs::read_to_string(file).is_ok_and(is_same)
+/// Returns the name of the file that a line includes.
+pub fn included(line: &str) -> Option<&str> {
+    let name = ["--requirement", "--constraint", "-r", "-c"]
+        .iter()
+        .find_map(|it| line.strip_prefix(it))?;
+    Some(name.trim_matches([' ', '=', '"', '\'']))
 }
 
 /// Writes a file for one step of the build, and returns its path.
@@ -76,8 +109,7 @@ fn split(text: &str) -> Vec<String> {
     let before = |line: &str, mark| line.split(mark).next().unwrap_or_default().trim().to_owned();
     let text = Vec::from_iter(text.split(['\r', '\n']).map(|it| before(&format!(" {it}"), " #")));
     let text = text.join("\n").replace("\\\n", " ");
-    let lines = text.lines().filter(|it| !it.is_empty());
-    lines.map(|it| if it.starts_with('-') { it.to_owned() } else { before(it, " --") }).collect()
+    text.lines().filter(|it| !it.is_empty()).map(String::from).collect()
 }
 
 #[cfg(test)]

@@ -41,10 +41,14 @@ const PROGRESS: [&str; 7] = [
     "Collecting ",
 ];
 
-/// What the tools write after an error of the network or the machine, which other errors often follow.
-const WORKER_FAULTS: &str = "No space left on device|Disk quota exceeded|error sending request|attempts to connect|ConnectError|\
-    Max retries exceeded|after connection broken|operation timed out|Read timed out|Could not resolve host|Download error|\
-    missing on the system";
+/// What the tools write if a server does not answer, or answers that it is unavailable.
+const UNREACHABLE: &str = "error sending request|attempts to connect|ConnectError|Max retries exceeded|after connection broken|\
+    operation timed out|Read timed out|Could not resolve host|Download error|HTTP status server error|429 Too Many Requests|\
+    Failed to connect to|returned error: 50|Empty reply from server|status: 50|Network connectivity is disabled|\
+    because the network was disabled|Failed to download distribution due to network timeout";
+const UNTRUSTED: &str = "invalid peer certificate|SSL certificate|CERTIFICATE_VERIFY_FAILED";
+/// What they write after another error of the machine, which other errors often follow.
+const WORKER_FAULTS: &str = "No space left on device|Disk quota exceeded|missing on the system";
 /// What the tools write about a fault that every worker would find.
 const PROJECT_FAULTS: &str = "error: Failed to parse|error: Couldn't parse|error: Error parsing|error: Unexpected '|error: Unsupported |\
     error: Expected |needs to be updated|is not defined in|Failed to build|not supporting PEP 517|Build backend raised error|\
@@ -73,15 +77,23 @@ struct Output {
 }
 
 pub fn idle_timeout(env: &Variables) -> Result<Millis, SetupError> {
-    let parsed = env
-        .get(IDLE_VARIABLE)
-        .map_or(Ok(IDLE_TIMEOUT), |it| drigs_client::spec::nonzero_seconds(it));
-    parsed.map_err(|cause| SetupError::of_project(format!("{IDLE_VARIABLE}: {cause}")))
+    duration(env, IDLE_VARIABLE, IDLE_TIMEOUT)
+}
+
+/// Returns the time in the variable `name`.
+pub fn duration(env: &Variables, name: &str, default: Millis) -> Result<Millis, SetupError> {
+    let parsed = env.get(name).map_or(Ok(default), |it| drigs_client::spec::nonzero_seconds(it));
+    parsed.map_err(|cause| SetupError::of_project(format!("{name}: {cause}")))
 }
 
 /// Whether a failed program's output reports an error of the network or the machine.
 pub fn is_workers_fault(output: &str) -> bool {
-    mentions(output, WORKER_FAULTS)
+    mentions(output, WORKER_FAULTS) || mentions(output, UNREACHABLE)
+}
+
+/// Whether it reports an outage, which may end by itself.
+pub fn is_unreachable(output: &str) -> bool {
+    mentions(output, UNREACHABLE) && !mentions(output, UNTRUSTED)
 }
 
 /// Whether `output`, whose lines may be wrapped, has one of the `phrases`, which `|` separates.

@@ -1,0 +1,122 @@
+//! Keeps the wheels that were built from the sources of dependencies in the [store](super::store).
+//!
+//! Such a wheel depends on its source, the packages and the GPUs. As with pip, other variables do not build it again.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    path::{Path, PathBuf},
+};
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    build::Build,
+    requirements,
+    snapshot::link_tree,
+    sources,
+    store::{self, Key, file_name},
+    tool_cache::{Layout, View},
+};
+use crate::shim::setup::command::{SetupError, cannot, notice};
+use drigs_core::model::{Collect as _, submit_context::Variables};
+
+const KIND: &str = "wheels";
+const FILES: &str = "files";
+
+/// For each package that was built from source, the [digests](Build::named_variables) of the variables of the job that built it.
+pub type Built = BTreeMap<String, Variables>;
+
+#[derive(Serialize, Deserialize)]
+struct Record {
+    job: String,
+    /// By the wheel's path in the view.
+    wheels: BTreeMap<PathBuf, Variables>,
+}
+
+/// Calls `run` with a view of the cache `main` that has the wheels which were built for these `packages`. Saves the new ones.
+pub fn with_cache<T>(
+    build: &Build<'_>,
+    (main, layout): (&Path, Layout<'_>),
+    packages: &str,
+    run: &mut dyn FnMut(&Path) -> Result<T, SetupError>,
+) -> Result<T, SetupError> {
+    let view = view(build, main, layout)?;
+    let group = store::hash(&(packages, build.gpus(), std::mem::discriminant(&layout)));
+    let key = Key { kind: KIND, name: group.clone(), group };
+    let earlier = build.store.find(&key, &mut |it: &Record| build.may_use(&it.job));
+    if let Some(entry) = &earlier {
+        link_tree(&entry.dir.join(FILES), &view.dir, &|_| true)
+            .map_err(|it| cannot("restore", &entry.dir, &it))?;
+    }
+    // What a failed command has built is complete, and may have taken an hour.
+    let result = run(&view.dir);
+    let mut wheels = earlier.map(|it| it.record.wheels).unwrap_or_default();
+    let mut built =
+        Built::from_iter(wheels.iter().filter_map(|(path, it)| Some((package(path)?, it.clone()))));
+    let found = find(&view).map_err(|it| cannot("read", &view.dir, &it))?;
+    let new = Vec::from_iter(found.into_iter().filter(|it| !wheels.contains_key(it)));
+    built.extend(new.iter().filter_map(|it| Some((package(it)?, build.named_variables()))));
+    build.built.borrow_mut().extend(built);
+    if !new.is_empty() {
+        wheels.extend(new.into_iter().map(|it| (it, build.named_variables())));
+        let saved = build.store.save(&key, &mut |dir| {
+            link_tree(&view.dir, &dir.join(FILES), &|it| view.is_built(it))?;
+            Ok(Record { job: build.job.clone(), wheels: wheels.clone() })
+        });
+        saved.err().iter().for_each(warn_unsaved);
+    }
+    result
+}
+
+/// Creates a view of `main` without any wheel that was built.
+pub fn view<'a>(build: &Build<'_>, main: &Path, layout: Layout<'a>) -> Result<View<'a>, String> {
+    let temporary = build.store.temporary();
+    let dir = match main.starts_with(build.cache) {
+        true => temporary,
+        // The user has chosen it, maybe on another disk.
+        false => std::path::absolute(main)
+            .unwrap_or_default()
+            .join(format!(".drigs-{}", file_name(&temporary))),
+    };
+    View::create(main, dir, layout).map_err(|error| cannot("write to", main, &error))
+}
+
+/// Says which of the `installed` packages an earlier job has built with other variables.
+pub fn compare_variables(build: &Build<'_>, installed: &BTreeSet<String>) {
+    let (own, mut packages, mut names) = (build.named_variables(), Vec::new(), BTreeSet::new());
+    for (package, earlier) in
+        build.built.borrow().iter().filter(|it| installed.contains(it.0) && *it.1 != own)
+    {
+        packages.push(package.clone());
+        names.extend(
+            own.keys().chain(earlier.keys()).filter(|it| own.get(*it) != earlier.get(*it)).cloned(),
+        );
+    }
+    if !packages.is_empty() {
+        notice(&format!(
+            "warning: {} was built from source with other values of {}; to build it with this job's, add --rebuild",
+            packages.join(", "),
+            Vec::from_iter(names).join(", ")
+        ));
+    }
+}
+
+pub fn warn_unsaved(error: &io::Error) {
+    notice(&format!("warning: later jobs repeat this build, because it cannot be saved: {error}"));
+}
+
+/// Returns the paths of the built wheels in a view.
+fn find(view: &View<'_>) -> io::Result<BTreeSet<PathBuf>> {
+    let all = sources::list(&view.dir)?
+        .into_iter()
+        .filter(|(path, it)| it.is_file() && package(path).is_some());
+    let names = all.filter_map(|(path, _)| Some(path.strip_prefix(&view.dir).ok()?.to_owned()));
+    Ok(names
+        .filter(|name| name.ancestors().all(|it| it.as_os_str().is_empty() || view.is_built(it)))
+        .into_set())
+}
+
+fn package(wheel: &Path) -> Option<String> {
+    requirements::name(file_name(wheel).strip_suffix(".whl")?.split('-').next()?)
+}
