@@ -34,6 +34,12 @@ class PackageIndex(contextlib.ExitStack):
         self.url = f"http://10.77.0.9:{server.server_port}"
         #: While this is false, connections are closed without a response.
         self.is_up = True
+        #: The `Cache-Control` header of a package's page.
+        self.page_cache = "no-store"
+        #: A directory whose files are served below `/static`, such as Git repositories.
+        self.static = None
+        #: The path of each request.
+        self.requests = []
 
     def add_wheel(self, name, version="1.0", published=LONG_AGO, size=0, more=None, requires=()):
         """`size` is the number of bytes of a data file in the wheel. `more` has further files by path."""
@@ -96,16 +102,19 @@ class PackageIndex(contextlib.ExitStack):
 
     def respond(self, request):
         packages = dict(self._packages)
-        match request.path.strip("/").split("/"):
+        self.requests.append(request.path)
+        match request.path.split("?")[0].strip("/").split("/"):
+            case ["static", *names] if self.static.joinpath(*names).is_file():
+                request.reply(self.static.joinpath(*names).read_bytes())
             case ["simple", name] if wheels := [it for it in packages if packages[it].name == name and it.endswith(".whl")]:
                 page = {"meta": {"api-version": "1.1"}, "name": name, "files": [self._link(it) for it in wheels]}
-                request.reply(json.dumps(page).encode(), "application/vnd.pypi.simple.v1+json")
+                request.reply(json.dumps(page).encode(), "application/vnd.pypi.simple.v1+json", self.page_cache)
             case ["conda", subdir, "repodata.json"]:
                 files = [it for it in packages if it.endswith(".tar.bz2") and subdir == "noarch"]
                 records = {it: {**packages[it].metadata, **digest(packages[it]), "size": len(packages[it].data)} for it in files}
                 request.reply(json.dumps({"info": {"subdir": subdir}, "packages": records}).encode(), "application/json")
             case ["files", file] if file.endswith(".metadata"):
-                request.reply(packages[file.removesuffix(".metadata")].metadata.encode())
+                request.reply(packages[file.removesuffix(".metadata")].metadata.encode(), cache=self.page_cache)
             case ["files", file] | ["conda", "noarch", file] if file in packages:
                 name = packages[file].name
                 if request.command == "GET":

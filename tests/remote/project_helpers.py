@@ -85,7 +85,7 @@ class ProjectTest(ClusterTest):
         cls.cluster.env["DRIGS_TOKEN"] = cls.ann
 
     @classmethod
-    def add_worker(cls, *args, has_tools=True, per_user=False, disk=None, can_mount=True):
+    def add_worker(cls, *args, has_tools=True, per_user=False, disk=None, can_mount=True, prepare=None):
         cluster = cls.cluster
         with cls.as_admin():
             worker = cluster.add_worker([*args, *(["--run-as", "per-user"] if per_user else [])], start=False)
@@ -101,6 +101,8 @@ class ProjectTest(ClusterTest):
             worker.prefix += ["setpriv", "--bounding-set=-sys_admin"]
         if disk:
             worker.data = disk / "data"
+        if prepare:
+            prepare(worker)
         worker.start()
         cluster.wait_for_worker(worker)
         return worker
@@ -220,7 +222,7 @@ class RealToolsTest(ProjectTest):
         cls.index.add_wheel_files(Path(TOOLS) / "wheels")
         cls.url = f"{cls.index.url}/simple"
         cls.settings = {"UV_DEFAULT_INDEX": cls.url, "UV_PYTHON_DOWNLOADS": "never", "UV_HTTP_RETRIES": "0", "PIP_INDEX_URL": cls.url}
-        cls.flags = [f"--env={name}={value}" for name, value in cls.settings.items()]
+        cls.flags = [f"--env={name}={value}" for name, value in {**cls.settings, "BUILD_INDEX_TIMEOUT": "1s"}.items()]
         cls.worker, cls.other = cls.add_worker(), cls.add_worker()
 
     def new_directory(self):

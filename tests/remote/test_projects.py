@@ -302,7 +302,7 @@ class Environments(ProjectTest):
         self.index.add_wheel("absent")
         self.index.is_up = False
         self.addCleanup(setattr, self.index, "is_up", True)
-        unreachable = self.submit(*MAIN)
+        unreachable = self.submit("-e", "BUILD_INDEX_TIMEOUT=1s", *MAIN)
         self.assertIn("cannot build the environment from requirements.txt", self.start_failure(unreachable))
         self.assertIn(f"{self.index.url}/simple/absent/", self.logs(unreachable))
         self.index.is_up = True

@@ -2,6 +2,7 @@
 
 import os
 import random
+from pathlib import Path
 
 from drigs_testing import wait_for
 from project_helpers import ProjectTest, RealToolsTest, backend, on, pyproject, sh, until_exists
@@ -50,7 +51,7 @@ class Caches(ProjectTest):
         self.write_requirements("coded", more={"coded/__init__.py": "def f(): return 1 if __debug__ else 0"})
         self.write({"main.py": IMPORT.format("coded"), "hooked.py": HOOKED})
         patch = "f=$(echo $VIRTUAL_ENV/lib/*/*/coded/__init__.py); cp -p $f old; sed -i s/1/2/ $f; touch -r old $f"
-        truncate = "truncate -s -3 $UV_CACHE_DIR/../bytecode/*/*"
+        truncate = "truncate -s -3 $(dirname $UV_PYTHON_INSTALL_DIR)/bytecode/*/*"
         for worker in self.mounting, self.copying:
             for script, expected in [
                 (f"python -B main.py; python main.py; {patch}; python main.py", ["1 compiled", "1 compiled", "2 compiled"]),
@@ -80,26 +81,46 @@ class Caches(ProjectTest):
             self.index.add_wheel("passed", version)
             job = self.cluster.submit("--project", "-a", "0-3%1", *on(worker), *sh(script))
             self.assertEqual(self.got(job), [version] * 4)
-            self.assertEqual("of an earlier task" in self.logs(f"{job}.3"), worker is self.mounting)
+            self.assertNotIn("Resolved", self.logs(f"{job}.3"))
 
     def test_compiler_caches_belong_to_one_user_who_can_choose_others(self):
-        dirs = "$TORCHINDUCTOR_CACHE_DIR $TRITON_HOME $CUDA_CACHE_PATH $JAX_COMPILATION_CACHE_DIR $VLLM_CACHE_ROOT"
-        dirs += " $TMPDIR/torchinductor_$USER"
+        dirs = "$TORCHINDUCTOR_CACHE_DIR $JAX_COMPILATION_CACHE_DIR $TMPDIR/torchinductor_$USER"
         count = f"echo got $(for it in {dirs}; do mkdir -p $it; echo >>$it/n; wc -l <$it/n; done)"
-        self.assertEqual([self.run_on(self.mounting, count) for _ in "12"], [["1 1 1 1 1 1"], ["2 2 2 2 2 2"]])
-        (anns,) = self.run_on(self.mounting, "echo got $TRITON_HOME")
-        self.assertEqual(self.run_on(self.mounting, f"test ! -r {anns}/n; {count}", token=self.bob), ["1 1 1 1 1 1"])
-        own = ["-e", "TORCHINDUCTOR_CACHE_DIR=/mine", "-e", "XDG_CACHE_HOME=/mine"]
-        self.assertEqual(self.run_on(self.mounting, "echo got $TORCHINDUCTOR_CACHE_DIR $VLLM_CACHE_ROOT", *own), ["/mine"])
+        self.assertEqual([self.run_on(self.mounting, count) for _ in "12"], [["1 1 1"], ["2 2 2"]])
+        (anns,) = self.run_on(self.mounting, "echo got $TORCHINDUCTOR_CACHE_DIR")
+        self.assertEqual(self.run_on(self.mounting, f"test ! -r {anns}/n; {count}", token=self.bob), ["1 1 1"])
+        script = "echo got $TORCHINDUCTOR_CACHE_DIR $VLLM_CACHE_ROOT $TRITON_HOME $CUDA_CACHE_PATH $APPTAINER_BINDPATH"
+        self.assertEqual(self.run_on(self.mounting, script, "-e", "TORCHINDUCTOR_CACHE_DIR=/mine"), ["/mine"])
+
+    def test_a_killed_job_loses_only_what_it_has_compiled_itself(self):
+        """pytorch/pytorch#189245: the lock of a killed job blocked all later ones."""
+        with self.as_admin():
+            worker, token = self.mounting, self.cluster.token("cay")
+        write = "mkdir -p $TORCHINDUCTOR_CACHE_DIR; cd $TORCHINDUCTOR_CACHE_DIR; echo got $(ls); touch "
+        self.run_on(worker, f"{write} finished", token=token)
+        self.finish(self.cluster.submit(*on(worker), *sh(f"{write} failed; exit 1"), token=token), "FAILED")
+        self.finish(self.cluster.submit(*on(worker), *sh(f"{write} crashed; kill -9 $$"), token=token), "FAILED")
+        cancelled = self.cluster.submit(*on(worker), *sh(f"{write} cancelled; echo ready; sleep 100"), token=token)
+        wait_for("the job", lambda: "ready" in self.logs(cancelled))
+        beside = self.cluster.submit(*on(worker), *sh(f"{write} beside; {until_exists('cancelled')}; test -e beside"), token=token)
+        wait_for("the other job", lambda: "got" in self.logs(beside))
+        self.cluster.drigs("cancel", cancelled, token=token)
+        self.finish(cancelled, "CANCELLED")
+        (worker.dir / "scratch/cancelled").touch()
+        self.finish(beside)
+        self.assertEqual(self.run_on(worker, f"{write} last", token=token), ["failed finished"])
 
     def test_compiler_caches_are_evicted_but_never_under_a_job(self):
         """sgl-project/sglang#34231: a cache was emptied while another job compiled."""
-        worker, fill = self.copying, "mkdir -p $TRITON_HOME; head -c 2M /dev/zero >$TRITON_HOME/kernel; echo filled"
-        self.run_on(worker, fill, token=self.bob)
-        running = self.cluster.submit(*on(worker), *sh(f"{fill}; {until_exists('evicted')}; test -s $TRITON_HOME/kernel"))
-        self.wait_for_log(running, "filled")
+        worker, kernel = self.copying, "$TORCHINDUCTOR_CACHE_DIR/kernel"
+        fill = f"mkdir -p $TORCHINDUCTOR_CACHE_DIR; head -c 2M /dev/zero >{kernel}; echo got {kernel}"
+        (bobs,) = self.run_on(worker, fill, token=self.bob)
+        running = self.cluster.submit(*on(worker), *sh(f"{fill}; {until_exists('evicted')}; test -s {kernel}"))
+        self.wait_for_log(running, "got ")
+        for lock in Path(bobs).parents[2].glob("*.lock"):
+            os.utime(lock, (0, 0))
         self.evict_now(worker)
-        wait_for("the eviction", lambda: not (worker.data / "caches/bob.d.drigs-compiled").exists())
+        wait_for("the eviction", lambda: not Path(bobs).exists())
         (worker.dir / "scratch/evicted").touch()
         self.finish(running)
 
@@ -115,7 +136,7 @@ class Extensions(RealToolsTest):
         """astral-sh/uv#7398, #12399 and #17360: a changed source was not built. #16850: nor was it for another PyTorch."""
         self.index.add_wheel("base")
         self.write({**EXTENSION, "requirements.txt": "base"})
-        changes = ["nothing", "python", "header", "variable", "new file", "dependency", "power cut"]
+        changes = ["nothing", "python", "header", "variable", "new file", "dependency", "--rebuild"]
         random.Random(os.environ.get("DRIGS_TEST_SEED", "1")).shuffle(changes)
         stamp, value, scale, extra, version = self.result("-e", "SCALE=1", "-a", "0-1")[0], 10, 1, 0, "own"
         for change in changes:
@@ -130,10 +151,8 @@ class Extensions(RealToolsTest):
                     self.write({"extra": str(extra := 1)})
                 case "dependency":
                     self.index.add_wheel("base", "2.0")
-                case "power cut":
-                    for path in self.worker.data.glob("caches/*/drigs-saved/*/*/outputs/[0-9]*"):
-                        path.write_text("")
-            before, (stamp, *rest) = stamp, self.result("-e", f"SCALE={scale}")
+            flags = ["-e", f"SCALE={scale}", *[it for it in [change] if it == "--rebuild"]]
+            before, (stamp, *rest) = stamp, self.result(*flags)
             expected = change in ("nothing", "python"), [str(value * scale + extra), version]
             self.assertEqual((stamp == before, rest), expected, f"{change} of {changes}\n{self.logs(self.job)}")
 
