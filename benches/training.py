@@ -1,5 +1,6 @@
-"""Trains a small model on the CPU for `first_step.py`. Usage: training.py FRAMEWORK SECONDS."""
+"""Does one training step of a small model on the CPU, for `first_step.py`. Usage: training.py KIND."""
 
+import importlib
 import sys
 import time
 from collections.abc import Callable
@@ -10,7 +11,7 @@ Step = Callable[[], object]
 def with_torch(kind: str) -> Step:
     import torch
 
-    if kind == "torch":
+    if kind == "sweep":
         model, batch = torch.nn.Linear(64, 64), torch.rand(8, 64)
     else:
         from transformers import GPT2Config, GPT2LMHeadModel
@@ -28,13 +29,20 @@ def with_torch(kind: str) -> Step:
     return step
 
 
-def with_jax() -> Step:
-    import jax
-    import jax.numpy as jnp
+def descend(weight: float) -> float:
+    for step in range(1000):
+        weight -= 0.1 * weight / (1 + step)
+    return weight
 
-    weights = jnp.ones((64, 64))
-    gradient = jax.jit(jax.grad(lambda it: jnp.tanh(it @ it).mean()))
-    return lambda: (weights - 0.1 * gradient(weights)).block_until_ready()
+
+def with_numba() -> Step:
+    compiled = importlib.import_module("numba").njit(cache=True)(descend)
+    return lambda: compiled(1.0)
+
+
+def with_cython() -> Step:
+    kernel, numpy = importlib.import_module("kernel"), importlib.import_module("numpy")
+    return lambda: kernel.scale(numpy.ones(64).sum())
 
 
 def with_sklearn() -> Step:
@@ -45,15 +53,13 @@ def with_sklearn() -> Step:
     return lambda: model.partial_fit(digits.data, digits.target, classes=digits.target_names)
 
 
-def main(kind: str, seconds: str) -> None:
-    step = with_jax() if kind == "jax" else with_sklearn() if kind == "sklearn" else with_torch(kind)
+def main(kind: str) -> None:
+    if kind == "sweep":
+        with_cython()()
+    others = {"sklearn": with_sklearn, "numba": with_numba, "cython": with_cython}
+    step = others[kind]() if kind in others else with_torch(kind)
     step()
-    first = time.time()
-    while time.time() < first + float(seconds):
-        step()
-        # This stands for the GPU's part of a step.
-        time.sleep(0.1)
-    print(f"loop {first} {time.time()}")
+    print(f"first step {time.time()}")
 
 
 if __name__ == "__main__":
