@@ -7,10 +7,11 @@ import tempfile
 import uuid
 from pathlib import Path
 
-from builds.project import KINDS, Project
 from drigs_testing import wait_for
 from project_helpers import ProjectTest, RealToolsTest, on
 from test_project_conda import PYTHON
+
+from builds.project import KINDS, Project
 
 NOBODY = 65534
 OUTAGE_NOTICE = "the package index could not be reached"
