@@ -2,10 +2,9 @@
 //! sources, so each set of packages has its own directory there.
 
 use std::{
-    collections::BTreeMap,
     fs, io,
     os::unix::{ffi::OsStrExt as _, fs::symlink},
-    path::{Path, PathBuf},
+    path::Path,
 };
 
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
@@ -16,9 +15,6 @@ use super::{
     store::{children, file_name, hash},
 };
 use drigs_core::model::Collect as _;
-
-/// The file in a directory of Numba's that has the hashes of the modules from which it was compiled.
-const MODULES: &str = "drigs-modules.json";
 
 /// Sets the variables. `packages` is a hash of the installed packages. `is_private`: the working directory is the attempt's own.
 pub fn configure(build: &mut Build<'_>, slot: &Path, packages: &str, is_private: bool) {
@@ -38,36 +34,12 @@ pub fn configure(build: &mut Build<'_>, slot: &Path, packages: &str, is_private:
 fn link_project(cache: &Path) -> io::Result<()> {
     fs::create_dir_all(cache)?;
     children(cache).filter(|it| it.is_symlink()).try_for_each(fs::remove_file)?;
-    let mut dirs = BTreeMap::<PathBuf, BTreeMap<String, String>>::new();
-    for (path, _) in sources::list(Path::new("."))?
-        .into_iter()
-        .filter(|(path, it)| it.is_file() && path.extension() == Some("py".as_ref()))
-    {
-        let module = file_name(&path).trim_end_matches("py").to_owned();
-        dirs.entry(path.with_file_name(""))
-            .or_default()
-            .insert(module, blake3::hash(&fs::read(&path)?).to_string());
-    }
-    for (dir, modules) in dirs {
+    let files = sources::list(Path::new("."))?.into_keys();
+    let modules = files.filter(|it| it.extension() == Some("py".as_ref()));
+    for dir in modules.map(|it| it.with_file_name("")).into_set() {
         let (lasting, absolute) =
             (cache.join(format!("project-{}", hash(&dir))), dir.canonicalize()?);
-        let earlier: BTreeMap<String, String> = fs::read(lasting.join(MODULES))
-            .ok()
-            .and_then(|it| serde_json::from_slice(&it).ok())
-            .unwrap_or_default();
-        if earlier != modules {
-            // Another project can have a module with the same name, size and time.
-            let same = modules
-                .iter()
-                .filter(|(name, it)| earlier.get(*name) == Some(it))
-                .map(|it| it.0)
-                .into_set();
-            children(&lasting)
-                .filter(|it| !same.iter().any(|name| file_name(it).starts_with(*name)))
-                .try_for_each(fs::remove_file)?;
-            fs::create_dir_all(&lasting)
-                .and_then(|()| fs::write(lasting.join(MODULES), serde_json::to_vec(&modules)?))?;
-        }
+        fs::create_dir_all(&lasting)?;
         let sha1 = digest(&SHA1_FOR_LEGACY_USE_ONLY, absolute.as_os_str().as_bytes());
         let sha1 = String::from_iter(sha1.as_ref().iter().map(|it| format!("{it:02x}")));
         symlink(lasting, cache.join(format!("{}_{sha1}", file_name(&absolute))))?;

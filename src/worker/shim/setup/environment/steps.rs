@@ -311,7 +311,7 @@ impl Steps {
         Key {
             kind: KIND,
             group: group.to_owned(),
-            name: store::hash(&(&self.chain, group, inputs, list, bytecode::SOURCE)),
+            name: store::hash(&(&self.chain, group, inputs, list, bytecode::SOURCES)),
         }
     }
 
