@@ -19,7 +19,7 @@ use rustix::{
 };
 
 use super::script::Script;
-use crate::data::attempt_dir::{AttemptDir, DataDir, Launch, TMP_LINK};
+use crate::data::attempt_dir::{AttemptDir, DataDir, Launch, TMP_LINK, create_owned_dir};
 use crate::data::compile_caches::{self, Slot};
 use crate::data::settings::setup::Entry;
 use crate::system::{
@@ -125,8 +125,8 @@ pub fn create_tmp(dir: &AttemptDir, launch: &mut Launch) -> io::Result<()> {
     launch.account.as_ref().map_or(Ok(()), |it| lchown(&path, Some(it.uid), Some(it.gid)))
 }
 
-/// Takes a slot of the [`compile_caches`], and sets their variables. If that fails, as on a full disk, a job outside a container still
-/// starts, and its compilers use their own defaults.
+/// Takes a slot of the [`compile_caches`], and sets their variables. If that fails, as on a full disk, the job still starts, and later
+/// jobs get nothing that it compiles.
 pub fn open_compile_caches(
     dir: &AttemptDir,
     launch: &mut Launch,
@@ -137,9 +137,11 @@ pub fn open_compile_caches(
     let Some((base, variables)) = dirs.compiled.take() else { return Ok(None) };
     let slot = Slot::take(&base, dirs.account.as_ref(), boot_id, fresh_for.as_deref());
     if is_contained {
-        let slot = slot?;
-        return symlink(slot.entry.path(), dir.path().join(compile_caches::LINK))
-            .map(|()| Some(slot));
+        let link = dir.path().join(compile_caches::LINK);
+        return match slot {
+            Ok(slot) => symlink(slot.entry.path(), link).map(|()| Some(slot)),
+            Err(_) => create_owned_dir(&link, dirs.account.as_ref()).map(|()| None),
+        };
     }
     launch.env.retain(|_, value| !is_compile_cache(value));
     let Ok(slot) = slot else { return Ok(None) };

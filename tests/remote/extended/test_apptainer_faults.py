@@ -197,6 +197,16 @@ class Features(ApptainerTest):
         for image, runtime in ("small", "docker"), (unpack_root(self.shared / "apptainer"), "apptainer"):
             self.assertEqual(self.output(self.submit(*on(worker), *script, image=image))[-1], runtime)
 
+    def test_a_later_container_finds_what_was_compiled(self):
+        docker = add_docker_worker(self.cluster)
+        self.addCleanup(self.cluster.drigs, "worker", "drain", docker.name)
+        self.cluster.wait_for_worker(docker)
+        wait_for("Docker", lambda: "Docker is available" in docker.log.read_text())
+        script = sh("mkdir -p $TRITON_HOME; echo x >>$TRITON_HOME/n; wc -l <$TRITON_HOME/n")
+        for worker, image in (self.own, self.small), (self.root, self.small), (docker, "small"):
+            for count in "1", "2":
+                self.assertEqual(self.output(self.submit(*on(worker), *script, image=image))[-1], count)
+
     def test_the_memory_limit_holds(self):
         own = re.search(r"^\d+:memory:(.*)$", Path("/proc/self/cgroup").read_text(), re.MULTILINE)
         if not own:
