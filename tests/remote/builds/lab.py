@@ -14,6 +14,8 @@ from test_project_conda import PYTHON
 from builds.project import KINDS, Project
 
 NOBODY = 65534
+# EXT4_IOC_SHUTDOWN with EXT4_GOING_FLAGS_LOGFLUSH.
+SHUT_DOWN = 'import fcntl, os, struct; fcntl.ioctl(os.open("disk", os.O_RDONLY), 0x8004587D, struct.pack("I", 1))'
 OUTAGE_NOTICE = "the package index could not be reached"
 VARIABLE_NOTICE = "git was built from source with other values of SCALE; to build it with this job's, add --rebuild"
 CHANGES = ["train", "kernel", "kernel", "solver", "make", "scale", "gpu", "pin", "publish", "push", "library", "lock", "nothing"]
@@ -51,9 +53,9 @@ class BuildsTest(ProjectTest):
             cls.cluster.callback(setattr, worker, "prefix", cls.machine)
 
     def cut_power(self):
-        """Boots the worker again with only what has reached its disk. Syncing one file stores the names of the others."""
+        """Boots the worker again with only what has reached its disk. The names of files have, but not their contents."""
         worker = self.worker
-        script = "touch disk/journal; sync disk/journal; cp --sparse=always image cut"
+        script = f"/usr/bin/python3 -c '{SHUT_DOWN}'; cp --sparse=always image cut"
         self.cluster.run(*self.machine, "sh", "-ec", f"cd {worker.dir}; {script}")
         worker.kill()
         wait_for("the worker's processes to exit", lambda: not worker._kill_all())
