@@ -1,7 +1,8 @@
 //! Tests of datasets, pinned versions, the wait for workers that have the data, and results.
 
 use super::remote::{accept, reject};
-use crate::model::{Job, JobId, Millis, Timestamp};
+use crate::model::{Capabilities, Epoch, Job, JobId, Millis, Timestamp, WorkerId};
+use crate::state::Command;
 use crate::state::testing::{World, parse_command};
 
 fn cluster() -> World {
@@ -83,8 +84,12 @@ fn package_versions_are_those_of_the_submission() {
 
 #[test]
 fn a_job_keeps_its_first_list_of_packages_and_later_jobs_find_the_last() {
-    let mut world = cluster();
-    accept(&mut world, "level 29");
+    let mut world = World::default();
+    accept(&mut world, "level 29; worker a capable");
+    let capabilities = Capabilities::ALL | Capabilities::UV;
+    world
+        .apply(Command::SetCapabilities { worker: WorkerId(1), epoch: Epoch(1), capabilities })
+        .unwrap();
     for (id, user) in [(1, "ann"), (2, "ann"), (3, "bob"), (4, "ann")] {
         world.advance(world.now + Millis(1));
         accept(&mut world, &format!("job j user {user} files x 1M project uv.lock"));
