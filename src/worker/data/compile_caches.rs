@@ -47,7 +47,8 @@ const INTACT: &str = "0";
 pub struct Slot {
     pub entry: Entry,
     state: File,
-    _held: File,
+    /// The locks against eviction, and against `systemd-tmpfiles`, which deletes nothing in a locked directory.
+    _held: [File; 2],
 }
 
 /// Returns the start of the paths of a user's slots.
@@ -140,6 +141,8 @@ impl Slot {
         fresh_for: Option<&str>,
     ) -> io::Result<Option<Slot>> {
         let entry = numbered(base, number);
+        let parent = File::open(entry.path().with_file_name(""))?;
+        parent.lock_shared()?;
         let mut options = File::options();
         let mut state = options
             .read(true)
@@ -151,7 +154,7 @@ impl Slot {
             Err(fs::TryLockError::WouldBlock) => return Ok(None),
             locked => locked?,
         }
-        let (_held, mut text) = (entry.hold()?, String::new());
+        let (_held, mut text) = ([entry.hold()?, parent], String::new());
         state.read_to_string(&mut text)?;
         let (use_, rest) = text.split_once(' ').unwrap_or_default();
         let (boot, emptied_for) = rest.split_once(' ').unwrap_or_default();

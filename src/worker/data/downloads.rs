@@ -99,6 +99,7 @@ mod tests {
             let dir = open(entry.path(), boot, fresh_for).unwrap().join("uv");
             fs::create_dir(dir).is_err()
         };
+        drop(entry.hold().unwrap());
         assert!(!has_download("1", None) && has_download("1", None));
         tidy(&entry, "1");
         assert!(has_download("2", None), "they were synced");

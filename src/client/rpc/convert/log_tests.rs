@@ -37,7 +37,7 @@ fn every_command_has_a_sample() {
     let mut kinds = named;
     kinds.sort_unstable();
     kinds.dedup();
-    assert_eq!(kinds.len(), 56, "a new command needs a sample, and a golden file");
+    assert_eq!(kinds.len(), 57, "a new command needs a sample, and a golden file");
 }
 
 /// Also brings every field of a job spec into the recorded logs of `tests/releases`.

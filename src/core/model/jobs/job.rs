@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{
     AttemptId, Blockers, Collect as _, DatasetSource, DependencyKind, Ending, Findings, GpuUuid,
-    IndexSet, JobId, JobSpec, Layout, Millis, Notified, NotifyEvent, OutputState, Refusals, Sleep,
-    Timestamp, UserName, WorkerName, is_default,
+    IndexSet, JobId, JobSpec, Layout, Millis, Notified, NotifyEvent, OutputState, PackageList,
+    Refusals, Sleep, Timestamp, UserName, WorkerName, is_default,
 };
 
 /// A job's record in the replicated state. Unstarted and finished tasks are stored here as index ranges, so a large array stays
@@ -83,7 +83,7 @@ pub struct Job {
     pub output: Option<Arc<OutputState>>,
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub packages: Option<Arc<Vec<crate::model::PackageList>>>,
+    pub packages: Option<Arc<Vec<PackageList>>>,
 }
 
 /// The GPU faults that have ended a job's attempts since it was submitted or requeued. Used to stop a job that breaks one GPU
@@ -120,6 +120,16 @@ impl Hold {
 }
 
 impl Job {
+    #[doc(hidden)]
+    pub fn package_lists(&self) -> &[PackageList] {
+        self.packages.as_deref().map_or(&[], Vec::as_slice)
+    }
+
+    #[doc(hidden)]
+    pub fn package_list(&self, key: &str) -> Option<&PackageList> {
+        self.package_lists().iter().find(|it| it.key == key)
+    }
+
     /// Deletes every text that can quote the job's output.
     #[doc(hidden)]
     pub fn delete_output(&mut self) {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Job, is_default};
+use crate::model::is_default;
 
 /// The result of one resolution. All attempts of the job that have the same key install these packages, and so do its reruns.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,17 +22,5 @@ impl PackageList {
 
     pub fn size(&self) -> usize {
         self.lines.iter().chain([&self.key]).map(|it| it.len() + 1).sum()
-    }
-}
-
-impl Job {
-    #[doc(hidden)]
-    pub fn package_lists(&self) -> &[PackageList] {
-        self.packages.as_deref().map_or(&[], Vec::as_slice)
-    }
-
-    #[doc(hidden)]
-    pub fn package_list(&self, key: &str) -> Option<&PackageList> {
-        self.package_lists().iter().find(|it| it.key == key)
     }
 }

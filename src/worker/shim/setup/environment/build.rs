@@ -2,7 +2,7 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     ffi::OsStr,
     path::{Path, PathBuf},
     process::Command,
@@ -12,12 +12,17 @@ use super::{
     inputs::Inputs,
     store::{Store, hash},
     tool::Tool,
-    wheels::Built,
 };
 use crate::data::settings::setup::{Setup, UserVariables};
-use crate::shim::setup::{command::notice, helper::Helper};
+use crate::shim::setup::{
+    command::{cannot, notice},
+    helper::Helper,
+};
 use crate::system::{clock::BootTime, env};
 use drigs_core::model::{Collect as _, Environment, Millis, submit_context::Variables};
+
+/// For each package that was built from source, the [digests](Build::named_variables) of the variables of the job that built it.
+pub type Built = BTreeMap<String, Variables>;
 
 /// The build of one environment. Relative paths are in the job's working directory, which is the current one.
 pub struct Build<'a> {
@@ -122,6 +127,14 @@ impl Build<'_> {
     /// Returns a URL of the job's list with the credentials that the dependency files have for it.
     pub fn with_credentials(&self, url: &str) -> String {
         super::package_list::with_credentials(url, &self.inputs.text, &|it| self.inputs.expand(it))
+    }
+
+    /// Writes a requirements file for one step, and returns its path.
+    pub fn write(&self, name: &str, lines: &[String]) -> Result<PathBuf, String> {
+        let path = self.dir.join(name);
+        std::fs::write(&path, lines.join("\n"))
+            .map_err(|error| cannot("write to", &path, &error))?;
+        Ok(path)
     }
 
     /// Returns a call of the package manager.

@@ -219,7 +219,7 @@ fn install_own_dependencies(build: &Build<'_>) -> Result<(), SetupError> {
 /// Returns the lines that ask for the project's own package, and replace no installed version.
 fn own_requirements(build: &Build<'_>) -> Result<Option<Vec<String>>, SetupError> {
     let Ok(own) = fs::read_to_string(build.prefix().join(OWN)) else { return Ok(None) };
-    let versions = requirements::write(build, "conda-pins.txt", &[pins(list(build)?.into_iter())])?;
+    let versions = build.write("conda-pins.txt", &[pins(list(build)?.into_iter())])?;
     Ok(Some(vec![own, format!("-c {}", own::file_url(&versions))]))
 }
 

@@ -4,8 +4,9 @@ use std::path::Path;
 
 use super::{
     build::Build,
+    installed::freeze,
     installer::{self, install},
-    requirements::{self, freeze, name},
+    requirements::{self, name},
     tool::Tool,
 };
 use crate::shim::setup::command::SetupError;
@@ -63,7 +64,7 @@ fn declared(build: &Build<'_>) -> Result<Vec<String>, String> {
 }
 
 fn install_with(build: &Build<'_>, pins: &[String]) -> Result<(), SetupError> {
-    let pins = requirements::write(build, "pins.txt", pins)?;
+    let pins = build.write("pins.txt", pins)?;
     let pinned = || install(build).arg("-c").arg(&pins);
     match installer::run(build, pinned().args(&build.wanted.with)) {
         Err(error) if error.is_final && !error.output.is_empty() => {}

@@ -1,7 +1,7 @@
 //! Reads the [records of installed packages](https://packaging.python.org/en/latest/specifications/recording-installed-packages/).
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs, io,
     os::unix::fs::MetadataExt as _,
     path::{Component, Path, PathBuf},
@@ -101,6 +101,20 @@ pub fn own_contents(prefix: &Path) -> String {
         }
     }
     String::from_iter(files)
+}
+
+/// Maps the name of each installed package to `NAME==VERSION`. Leaves out packages from a directory or repository.
+pub fn freeze(build: &Build<'_>) -> BTreeMap<String, String> {
+    let pin = |path: PathBuf| {
+        let (package, version) = path.file_stem()?.to_str()?.rsplit_once('-')?;
+        let (package, origin) =
+            (requirements::name(package)?, fs::read_to_string(path.join("direct_url.json")).ok());
+        // conda's packages record the directory in which they were built.
+        let is_release = origin.is_none_or(|it| it.contains("\"archive_info\""))
+            || fs::read(path.join("INSTALLER")).is_ok_and(|it| it.starts_with(b"conda"));
+        is_release.then(|| (package.clone(), format!("{package}=={version}")))
+    };
+    packages(&build.prefix()).filter_map(pin).into_map()
 }
 
 /// Describes the Python in `prefix` and the system, for which packages are chosen.

@@ -64,7 +64,7 @@ pub fn write_pins(build: &Build<'_>) -> Result<(), SetupError> {
         // uv takes neither beside `pylock.toml`.
         match lines.is_empty() || build.is_locked && build.list.is_empty() {
             true => _ = std::fs::remove_file(build.dir.join(file)),
-            false => _ = requirements::write(build, file, &lines)?,
+            false => _ = build.write(file, &lines)?,
         }
     }
     Ok(())
@@ -95,7 +95,7 @@ pub fn with_pins(
     }
     let options =
         requirements::read(&build.path()).into_iter().filter(|it| requirements::is_option(it));
-    let file = requirements::write(build, "missing.txt", &Vec::from_iter(options.chain(missing)))?;
+    let file = build.write("missing.txt", &Vec::from_iter(options.chain(missing)))?;
     self::run(build, unpinned(build).args(["--no-deps", "-r"]).arg(file))
 }
 

@@ -8,7 +8,7 @@ use std::{
 
 use super::{
     build::Build,
-    extensions, hints, installer, pip, requirements,
+    extensions, hints, installed, installer, pip, requirements,
     steps::{Step, Steps},
     tool::{Tool, is_workers_fault, mentions},
     tool_cache::Layout,
@@ -205,7 +205,7 @@ fn prepare(build: &Build<'_>, tool: LockTool, program: &Path) -> Result<(), Setu
 /// PDM has changed its format and its hash several times. `pdm install` then resolves again and prefers the locked versions, so the
 /// lock is current if those suffice.
 fn relock(build: &Build<'_>, install: Tool) -> Result<(), SetupError> {
-    let before = requirements::freeze(build);
+    let before = installed::freeze(build);
     install.run().map_err(of_project)?;
     let locked = Lock::read(Path::new("."), build.file)?.packages;
     let locked =
@@ -217,7 +217,7 @@ fn relock(build: &Build<'_>, install: Tool) -> Result<(), SetupError> {
             || ["pip", "setuptools", "wheel"].contains(&name)
             || locked.iter().any(|it| it.split('+').next() == pin.split('+').next())
     };
-    match requirements::freeze(build).iter().find(|(name, pin)| !is_expected(name, pin)) {
+    match installed::freeze(build).iter().find(|(name, pin)| !is_expected(name, pin)) {
         Some((_, pin)) => Err(SetupError::of_project(format!(
             "the project needs {pin}, so {}",
             hints::stale(build.file)

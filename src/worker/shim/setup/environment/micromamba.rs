@@ -62,12 +62,13 @@ impl<'a> Micromamba<'a> {
     /// Returns `NAME=VERSION=BUILD` for each package to install.
     pub fn solve(self) -> Result<Vec<String>, SetupError> {
         let cutoff = self.build.wanted.resolve_at.map_or(u64::MAX, |it| it.0);
-        let is_allowed = |plan: &[Value]| !plan.iter().any(|it| is_newer(it, cutoff));
+        let is_allowed = |plan: &[Value], cutoff| !plan.iter().any(|it| is_newer(it, cutoff));
         let lock =
             self.lock("indexes.lock", "waiting for another task that updates the conda indexes")?;
         let mut plan = self.plan(FRESH)?;
         drop(lock);
-        if !is_allowed(&plan) {
+        // A plan has whole seconds, so only the indexes can decide about the cutoff's own second.
+        if !is_allowed(&plan, cutoff / 1000 * 1000) {
             notice("choosing again without the conda packages that are newer than --resolve-at");
             let own = Micromamba { root: self.build.store.temporary(), is_filtered: true, ..self };
             own.plan(FRESH)?;
@@ -77,7 +78,7 @@ impl<'a> Micromamba<'a> {
             let filtered = own.plan(CACHED);
             let _ = remove_tree(&own.root);
             plan = match filtered {
-                Ok(plan) if is_allowed(&plan) => plan,
+                Ok(plan) if is_allowed(&plan, cutoff) => plan,
                 Err(error) if !error.is_final => return Err(error),
                 Ok(_) | Err(_) => {
                     let message = "a required conda package is newer than --resolve-at; give a later date, or `now`";

@@ -161,7 +161,7 @@ fn install_own_package(
     dir: &Path,
     with_dependencies: bool,
 ) -> Result<(), SetupError> {
-    let installed = requirements::freeze(build);
+    let installed = installed::freeze(build);
     let frozen = Vec::from_iter(installed.values().cloned());
     let is_list = Format::of(build.file) == Some(Format::Requirements);
     let mut pins = if is_list { requirements::read(&build.path()) } else { frozen.clone() };
@@ -179,7 +179,7 @@ fn install_own_package(
     pins.retain(|it| requirements::name(it).is_some_and(|it| installed.contains_key(&it)));
     let run_with = |flag, lines: &[String]| match lines {
         [] => run(install.copy()),
-        _ => run(install.copy().arg(flag).arg(requirements::write(build, "pins.txt", lines)?)),
+        _ => run(install.copy().arg(flag).arg(build.write("pins.txt", lines)?)),
     };
     // As requirements, the pins also keep what their own packages pin.
     match run_with(if is_list { "-r" } else { "-c" }, &pins) {
@@ -206,7 +206,7 @@ pub fn with_package(
     let extras = if extras.is_empty() { String::new() } else { format!("[{}]", extras.join(",")) };
     let dir = dir.canonicalize().map_err(|error| cannot("read", dir, &error))?;
     let line = format!("{option}{}{extras}", file_url(&dir));
-    Ok(install.copy().arg("-r").arg(requirements::write(build, "package.txt", &[line])?))
+    Ok(install.copy().arg("-r").arg(build.write("package.txt", &[line])?))
 }
 
 pub fn file_url(path: &Path) -> String {

@@ -1,15 +1,11 @@
 //! Reads and writes [requirements files](https://pip.pypa.io/en/stable/reference/requirements-file-format/).
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    fs,
+    collections::BTreeSet,
     path::{Path, PathBuf},
 };
 
-use super::{build::Build, installed};
-use crate::shim::setup::command::cannot;
 use drigs_client::spec::dependency_file;
-use drigs_core::model::Collect as _;
 
 /// Returns the lines of a file and of those that it includes, without comments and without the options of single requirements.
 /// Leaves out what cannot be read, which uv reports.
@@ -74,13 +70,6 @@ pub fn included(line: &str) -> Option<&str> {
     Some(name.trim_matches([' ', '=', '"', '\'']))
 }
 
-/// Writes a file for one step of the build, and returns its path.
-pub fn write(build: &Build<'_>, name: &str, lines: &[String]) -> Result<PathBuf, String> {
-    let path = build.dir.join(name);
-    fs::write(&path, lines.join("\n")).map_err(|error| cannot("write to", &path, &error))?;
-    Ok(path)
-}
-
 /// Returns the normalized name of a requirement. An option, path or URL has none.
 pub fn name(line: &str) -> Option<String> {
     let name = line.split([' ', '[', '(', '<', '>', '=', '!', '~', '@', ';']).next()?;
@@ -88,20 +77,6 @@ pub fn name(line: &str) -> Option<String> {
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
         && ![".whl", ".zip", ".gz", ".tgz", ".bz2"].iter().any(|it| name.ends_with(it));
     is_name.then(|| name.to_lowercase().replace(['_', '.'], "-"))
-}
-
-/// Maps the name of each installed package to `NAME==VERSION`. Leaves out packages from a directory or repository.
-pub fn freeze(build: &Build<'_>) -> BTreeMap<String, String> {
-    let pin = |path: PathBuf| {
-        let (package, version) = path.file_stem()?.to_str()?.rsplit_once('-')?;
-        let (package, origin) =
-            (name(package)?, fs::read_to_string(path.join("direct_url.json")).ok());
-        // conda's packages record the directory in which they were built.
-        let is_release = origin.is_none_or(|it| it.contains("\"archive_info\""))
-            || fs::read(path.join("INSTALLER")).is_ok_and(|it| it.starts_with(b"conda"));
-        is_release.then(|| (package.clone(), format!("{package}=={version}")))
-    };
-    installed::packages(&build.prefix()).filter_map(pin).into_map()
 }
 
 fn split(text: &str) -> Vec<String> {
@@ -115,6 +90,7 @@ fn split(text: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs;
 
     #[test]
     fn the_layout_of_a_file_does_not_change_its_pins() {

@@ -8,7 +8,7 @@ use std::{
 
 use super::{
     build::Build,
-    extensions, installer,
+    extensions, installed, installer,
     package_list::{self, Source},
     pip, requirements,
     steps::Packages,
@@ -33,7 +33,7 @@ pub fn resolve(
 ) -> Result<Vec<String>, SetupError> {
     let unwritable = |error| cannot("write to", &build.dir, &error);
     let (here, copy) = (std::env::current_dir().map_err(unwritable)?, build.dir.join("project"));
-    let before = requirements::freeze(build);
+    let before = installed::freeze(build);
     installer::write_pins(build)?;
     if let Some(packages) = known.filter(|it| !it.is_empty()) {
         remove_tree(&copy)
@@ -45,7 +45,7 @@ pub fn resolve(
     std::env::set_current_dir(&here).map_err(unwritable)?;
     let roots = [root.map_err(unwritable)?, here];
     let installed =
-        requirements::freeze(build).into_iter().filter(|(name, pin)| before.get(name) != Some(pin));
+        installed::freeze(build).into_iter().filter(|(name, pin)| before.get(name) != Some(pin));
     let mut lines = Vec::from_iter(installed.map(|it| it.1));
     for line in planned? {
         lines.push(match line.split_once(" @ ") {
@@ -102,8 +102,7 @@ pub fn requirements_file(
     }
     // The file's versions win, and the job may not need the package.
     let plan = dry_run(build, &file)?;
-    let pins = requirements::write(
-        build,
+    let pins = build.write(
         "pins.txt",
         &Vec::from_iter(plan.iter().filter(|it| !it.contains(" @ file:")).cloned()),
     )?;
@@ -163,11 +162,8 @@ fn with_hash(build: &Build<'_>, line: String) -> Result<String, SetupError> {
         _ => return Ok(line),
     };
     let name = line.split(' ').next().unwrap_or_default();
-    let file = requirements::write(
-        build,
-        "archive.txt",
-        &[format!("{name} @ {}", build.with_credentials(url))],
-    )?;
+    let file =
+        build.write("archive.txt", &[format!("{name} @ {}", build.with_credentials(url))])?;
     let compile = build.manager("pip compile").args([
         "--quiet",
         "--no-deps",

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     agreement,
-    build::Build,
+    build::{Build, Built},
     bytecode,
     installed::{self, Origin},
     package_list,
@@ -24,7 +24,7 @@ use super::{
     sources::{Changes, Sources, Trace},
     store::{self, Entry, Key, children, file_name},
     tool::mentions,
-    wheels::{self, Built},
+    wheels,
 };
 use crate::data::attempt_dir::remove_tree;
 use crate::shim::setup::command::{SetupError, cannot, notice};

@@ -11,7 +11,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    build::Build,
+    build::{Build, Built},
     requirements,
     snapshot::link_tree,
     sources,
@@ -23,9 +23,6 @@ use drigs_core::model::{Collect as _, submit_context::Variables};
 
 const KIND: &str = "wheels";
 const FILES: &str = "files";
-
-/// For each package that was built from source, the [digests](Build::named_variables) of the variables of the job that built it.
-pub type Built = BTreeMap<String, Variables>;
 
 #[derive(Serialize, Deserialize)]
 struct Record {
