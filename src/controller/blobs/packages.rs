@@ -21,9 +21,12 @@ const CLAIM_TIME: Duration = Duration::from_secs(30);
 /// Maximum number of reruns of reruns, none of which has started, through which a list is found.
 const MAX_RERUNS: usize = 100;
 
-/// The attempt and worker that resolve each list of a job, and since when. A new leader has none, which only costs a resolution.
+/// The attempt and worker that resolve a list, and since when.
+type Claim = (AttemptId, WorkerId, Instant);
+
+/// The claim on each list of a job. A new leader has none, which only costs a resolution.
 #[derive(Default)]
-pub struct Resolvers(Mutex<BTreeMap<(JobId, String), (AttemptId, WorkerId, Instant)>>);
+pub struct Resolvers(Mutex<BTreeMap<(JobId, String), Claim>>);
 
 impl Resolvers {
     /// Call it on the leader, for an attempt that is assigned to `worker`.

@@ -182,7 +182,7 @@ impl Entry {
             .is_some_and(|it| it.as_os_str().as_encoded_bytes().ends_with(USERS.as_bytes()))
     }
 
-    /// Returns a new path beside the entry. [`list`] deletes what is left there.
+    /// Returns a new path beside the entry. `list` deletes what is left there.
     pub fn trash(&self) -> PathBuf {
         self.0.with_file_name(format!("{TRASH}{:x}", rand::random::<u64>()))
     }

@@ -1,4 +1,4 @@
-//! Builds an environment in steps, and keeps the whole environment after each in the [store](super::store).
+//! Builds an environment in steps, and keeps the whole environment after each in the [`store`].
 //!
 //! A step's key has the earlier steps, the job's [`Inputs`](super::inputs::Inputs) and its list of packages. If the step has run the
 //! project's own code, its entry also has a [`Trace`], and is valid only with the same variables. A worker that can mount uses an entry

@@ -1,4 +1,4 @@
-//! Keeps the wheels that were built from the sources of dependencies in the [store](super::store).
+//! Keeps the wheels that were built from the sources of dependencies in the [`store`].
 //!
 //! Such a wheel depends on its source, the packages and the GPUs. As with pip, other variables do not build it again.
 
