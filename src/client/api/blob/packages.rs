@@ -11,14 +11,14 @@ pub struct PackageQuery {
     pub worker: Uuid,
     pub attempt: AttemptId,
     pub key: String,
-    /// What the attempt has resolved. It becomes the job's list, unless the job has one.
+    /// The packages that this attempt has resolved. They are recorded only if the job has no list with this key yet.
     pub proposal: Option<PackageList>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PackageAnswer {
-    /// The job's list. After a proposal, it is absent only if the job has no room for it.
+    /// The job's list. After a proposal, it is absent only if the job's lists would exceed their size limit.
     pub list: Option<PackageList>,
     /// For an attempt that must resolve: the user's last list with this key.
     pub last: Option<PackageList>,

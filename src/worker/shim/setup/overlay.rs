@@ -80,7 +80,7 @@ impl<'a> Overlay<'a> {
     }
 }
 
-/// Replaces each file in `env` that has another link by a copy.
+/// Replaces each hard-linked file in `env` by a copy, so that the job cannot change the cache.
 pub fn copy_links(env: &Path) -> io::Result<()> {
     let (mut pending, copy) = (vec![env.to_owned()], env.join("copy"));
     while let Some(dir) = pending.pop() {

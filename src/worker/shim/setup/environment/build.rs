@@ -104,7 +104,7 @@ impl Build<'_> {
         format!("{:?}", (BTreeSet::from_iter(&self.setup.gpu_models), self.setup.driver))
     }
 
-    /// Whether the job may use what `job` has built.
+    /// Whether this job may reuse a build of `job`. With `--rebuild`, it reuses only its own.
     pub fn may_use(&self, job: &str) -> bool {
         !self.wanted.rebuild || job == self.job
     }

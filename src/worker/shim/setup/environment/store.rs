@@ -36,7 +36,7 @@ pub struct Store {
     attempts: PathBuf,
 }
 
-/// Names an entry. The entries of a group are variants of one thing, such as the builds of one project.
+/// The key of a store entry. A group holds related entries, such as all builds of one project.
 #[derive(Clone, Debug)]
 pub struct Key {
     pub kind: &'static str,
