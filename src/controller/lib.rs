@@ -119,7 +119,8 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
     let services =
         services.mount(discovery::routes(started.clients.clone(), config.listen, config.http));
     let services = services.mount(drigs_client::rpc::machines::routes(machines.clone()));
-    let services = services.check_known_cluster(machines.client_check());
+    let services =
+        services.check_known_cluster(machines.client_check()).http1(machines.downloads());
     let serving = drigs_client::spawn(server::serve(
         listener,
         services,

@@ -28,6 +28,8 @@ class Upgrade(MachinesTest):
         wait_for("the level to rise", lambda: a.query("cluster", "status").get("feature_level") == level)
         new = a.machines()["a"]["program"]
         self.assertTrue((a.dir / "programs" / old / "drigs").exists())
+        self.assertEqual(a.http_status(f"{a.host}:7070/programs/{old}"), 200, "an earlier install line still works")
+        self.assertIn(f"/programs/{new}", a.json("cluster", "invite")["install"])
         b.power_on()
         wait_for("b to get the program", lambda: a.machines().get("b", {}).get("program") == new, interval=1)
         a.wait_for_roles(a="voter", b="copy")

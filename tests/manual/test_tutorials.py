@@ -113,7 +113,8 @@ class SetUpALab(MachinesTest):
                 if command.endswith("…"):
                     (command,) = re.findall(f"^{command[:-1]}.*", printed, re.M)
                 if command.startswith("sudo "):
-                    printed += machines[name].start(*command.split()[2:], until=r"drigs1_.*\n" if "init" in line else r" is ready: .*\n")
+                    until = r"drigs join drigs1_.*\n" if "init" in line else r" is ready: .*\n"
+                    printed += machines[name].start(*command.split()[2:], until=until)
                 else:
                     printed += machines[name].run("sh", "-c", command).stdout
             self.assertIn(expected, printed[start:], commands)

@@ -122,8 +122,8 @@ async fn create(args: CreateArgs, session: &mut Session<'_>) -> Result<(), Failu
     session.screen.show(&result, |_| format!("{token}\n"))?;
     if session.remote.is_some() {
         // The line goes to stderr, because scripts read the token from stdout.
-        let line = join_line(audience, args.public, token, session)?;
-        session.screen.note(line);
+        let join = join_string(audience, args.public, token, session)?;
+        session.screen.note(format!("{} {}", audience.command(), join.encode()));
     }
     Ok(())
 }
@@ -156,13 +156,13 @@ pub(super) async fn issue(
     Ok((name, token))
 }
 
-/// Returns the command that a new token's holder runs to connect to the cluster.
-pub(super) fn join_line(
+/// Returns the join string with which a new token's holder connects to the cluster.
+pub(super) fn join_string(
     audience: Audience,
     args: PublicAddresses,
     token: String,
     session: &mut Session<'_>,
-) -> Result<String, Failure> {
+) -> Result<JoinString, Failure> {
     let connection = session.connection()?;
     let ca = connection.connector().tls().map(|tls| tls.ca_certificates());
     let ca = ca.transpose().map_err(usage_error)?.iter().flatten().map(fingerprint).collect();
@@ -181,7 +181,7 @@ pub(super) fn join_line(
             "note: this cluster does not use TLS, so connect only over a network that you trust",
         );
     }
-    Ok(format!("{} {}", audience.command(), join.encode()))
+    Ok(join)
 }
 
 /// Returns the controller addresses to give to a new token's holder: all configured and discovered ones, except loopback addresses.

@@ -11,6 +11,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Serialize;
 use serde_json::json;
 
+use super::install_line::{self, Invitation};
 use super::token::{self, PublicAddresses};
 use crate::context::pages;
 use crate::job::job_actions::cancel_in_batches;
@@ -118,7 +119,9 @@ async fn add(args: AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     };
     let grant = Grant::Person { user: name.clone(), role };
     let (token_name, token) = token::issue(grant, None, expires, session).await?;
-    let line = token::join_line(Audience::User, public, token, session)?;
+    let join = token::join_string(Audience::User, public, token, session)?;
+    let (join_string, controllers) = (&join.encode(), &join.controllers);
+    let line = format!("{} {join_string}", Audience::User.command());
     if !earlier.is_empty() {
         let names = earlier.iter().map(TokenName::as_str).collect::<Vec<_>>().join(" ");
         session.screen.note(format!("note: {name} already exists; to end the earlier logins, run `drigs token delete {names}`"));
@@ -132,7 +135,8 @@ async fn add(args: AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let until = token::validity(expires);
     session.screen.note(format!("added {name} with the role {role}, {until}. Send this line privately; it will not be shown again:"));
     let result = json!({ "user": name, "role": role, "token_name": token_name, "login": line });
-    session.screen.show(&result, |_| format!("{line}\n"))
+    let invitation = Invitation { action: install_line::Action::Login, controllers, join_string };
+    install_line::show(invitation, &line, result, session).await
 }
 
 async fn list(session: &mut Session<'_>) -> Result<(), Failure> {

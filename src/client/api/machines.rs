@@ -279,6 +279,18 @@ impl ProgramChunk {
     pub const MAX_PROGRAM_SIZE: u64 = 1 << 30;
 }
 
+/// A controller's program, which a machine without DRIGS can download over plain HTTP from the gRPC port.
+#[derive(Clone, Debug)]
+pub struct ProgramDownload {
+    /// The path in the URL.
+    pub path: String,
+    /// In hexadecimal, as `sha256sum` prints it.
+    pub sha256: String,
+    pub size: u64,
+    /// As `uname -m` prints it.
+    pub architecture: String,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpgradeOrder {
     /// A random number. A machine carries out each order once.

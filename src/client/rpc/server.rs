@@ -10,9 +10,11 @@ use std::{io, sync::Arc, time::Duration};
 
 use axum::{
     extract::Request as Call,
+    http::Version,
     middleware::{Next, from_fn},
     response::Response,
 };
+use futures::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::{service::Routes, transport::Server};
@@ -43,7 +45,12 @@ pub struct Services {
     gate: Option<Gate>,
     #[debug(skip)]
     cluster_check: Option<known_cluster::Check>,
+    #[debug(skip)]
+    http1: Option<Http1Handler>,
 }
+
+/// Answers the HTTP/1 requests that arrive on the gRPC port, with or without TLS. Their callers are not authenticated.
+pub type Http1Handler = Arc<dyn Fn(Call) -> BoxFuture<'static, Response> + Send + Sync>;
 
 /// Maximum concurrent streams per connection. A follower forwards the calls of all its clients over one connection.
 const MAX_STREAMS: u32 = 16_384;
@@ -100,6 +107,11 @@ impl Services {
     /// Applies [`known_cluster::guard`] before authentication, because an older cluster may not know the caller's token.
     pub fn check_known_cluster(self, cluster_check: Option<known_cluster::Check>) -> Services {
         Services { cluster_check, ..self }
+    }
+
+    /// Lets a server with TLS accept HTTP/1. Such requests reach only this handler.
+    pub fn http1(self, http1: Option<Http1Handler>) -> Services {
+        Services { http1, ..self }
     }
 
     /// Returns the gRPC services without listening on a port, so that a simulated network can serve them.
@@ -163,7 +175,10 @@ async fn root_or_self_only(request: Call, next: Next) -> Response {
     )
 }
 
-async fn encrypted_only(request: Call, next: Next) -> Response {
+async fn encrypted_only(http1: Option<Http1Handler>, request: Call, next: Next) -> Response {
+    if let Some(handler) = http1.filter(|_| request.version() != Version::HTTP_2) {
+        return handler(request).await;
+    }
     let trust = request.extensions().get().map_or(Trust::Plain, Caller::trust);
     match trust {
         Trust::Encrypted | Trust::Controller => next.run(request).await,
@@ -201,8 +216,11 @@ pub async fn serve(
         closing.clone(),
         abort.clone(),
     );
+    let http1 = services.http1.clone();
+    let accepts_http1 = tls.is_some() && http1.is_some();
+    let check = move |request: Call, next: Next| encrypted_only(http1.clone(), request, next);
     let routes = match tls {
-        Some(_) => services.gated_routes().into_axum_router().layer(from_fn(encrypted_only)).into(),
+        Some(_) => services.gated_routes().into_axum_router().layer(from_fn(check)).into(),
         None => services.gated_routes(),
     };
     // The end of `accepted` shuts the server down. With tonic's own signal, the port would stay open during the drain and new
@@ -217,7 +235,7 @@ pub async fn serve(
         .max_concurrent_streams(MAX_STREAMS)
         // Clients cancel hundreds of calls at once when a leader fails, which must not count as a rapid reset attack.
         .http2_max_pending_accept_reset_streams(Some(MAX_STREAMS as usize))
-        .accept_http1(false)
+        .accept_http1(accepts_http1)
         .add_routes(routes.prepare())
         .serve_with_incoming_shutdown(accepted, std::future::pending());
     tokio::pin!(serving);

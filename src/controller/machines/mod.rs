@@ -3,6 +3,7 @@
 
 mod autopilot;
 mod contender;
+mod downloads;
 mod health;
 mod observation;
 mod programs;

@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use uuid::Uuid;
 
-use super::{Autopilot, contender::stored_work, programs};
+use super::{Autopilot, contender::stored_work, downloads::Downloads, programs};
 use crate::{
     ControllerServices,
     auth::{
@@ -25,12 +25,14 @@ use drigs_client::api::{
     Api as _, ApiError, Consistency, ErrorKind, SecretValue, WorkerAction,
     machines::{
         ChoiceEffects, ClusterChoice, KeyFiles, MachineJoin, MachineJoined, MachineOrders,
-        MachineReport, MachineView, MachineWorker, Management, ProgramChunk, SetAsideId,
-        UpgradeOrder, files,
+        MachineReport, MachineView, MachineWorker, Management, ProgramChunk, ProgramDownload,
+        SetAsideId, UpgradeOrder, files,
     },
 };
 use drigs_client::durable;
-use drigs_client::rpc::{admit::Credentials, known_cluster, machines::MachineHandler};
+use drigs_client::rpc::{
+    admit::Credentials, known_cluster, machines::MachineHandler, server::Http1Handler,
+};
 use drigs_core::model::{
     Collect as _, Grant, Millis, Role, Sort as _, TokenChange, TokenHash, TokenName,
 };
@@ -48,6 +50,7 @@ struct Managed {
     /// The bytes of the [`Management`] file.
     file: SecretValue,
     permit_key: [u8; 32],
+    downloads: Arc<Downloads>,
 }
 
 /// Maximum difference between the clocks of a joining machine and the cluster.
@@ -67,7 +70,9 @@ impl MachineService {
             let autopilot =
                 services.start_autopilot(replace_after.to_duration(), backup_every, stopping);
             let permit_key = blake3::derive_key("DRIGS join permits", ca_key.as_bytes());
-            anyhow::Ok(Managed { autopilot, file, permit_key })
+            let downloads =
+                Downloads::new(autopilot.host.root.clone(), autopilot.host.program.clone());
+            anyhow::Ok(Managed { autopilot, file, permit_key, downloads })
         };
         let managed = path.symlink_metadata().is_ok().then(start).transpose();
         Ok(MachineService {
@@ -86,6 +91,11 @@ impl MachineService {
     pub fn client_check(&self) -> Option<known_cluster::Check> {
         let autopilot = self.managed.as_ref()?.autopilot.clone();
         Some(Arc::new(move |known| autopilot.check_client(known)))
+    }
+
+    pub fn downloads(&self) -> Option<Http1Handler> {
+        let downloads = self.managed.as_ref()?.downloads.clone();
+        Some(Arc::new(move |request| Box::pin(downloads.clone().respond(request))))
     }
 
     /// Tells the agent all that this controller may have acknowledged. Raft must have stopped.
@@ -293,6 +303,18 @@ impl MachineHandler for MachineService {
     async fn put_program(&self, caller: Credentials, chunk: ProgramChunk) -> Result<(), ApiError> {
         self.admin(&caller).await?;
         self.on_disk(move |dir| programs::write(dir, &chunk)).await
+    }
+
+    async fn describe_program(
+        &self,
+        caller: Credentials,
+        (): (),
+    ) -> Result<ProgramDownload, ApiError> {
+        self.admin(&caller).await?;
+        self.managed()?.downloads.describe().await.map_err(|error| {
+            let id = self.replica.raft.id();
+            unavailable(format!("controller {id} cannot read its program: {error}; run `drigs join --program FILE` on its machine"))
+        })
     }
 
     async fn choose(

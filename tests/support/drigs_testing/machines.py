@@ -132,6 +132,10 @@ class Machine(Client):
             for service in self.services:
                 service.wait(TIMEOUT)
 
+    def http_status(self, url):
+        """Returns the status of a GET, without waiting for its body."""
+        return int(self.run("curl", "--path-as-is", "--max-filesize", 1, "-so", "/dev/null", "-w", "%{http_code}", url, check=False).stdout)
+
     def unplug(self):
         self.network.shell(f"ip link set {self.link} nomaster")
 

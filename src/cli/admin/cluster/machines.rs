@@ -6,6 +6,7 @@ use clap::Args;
 use futures::future::join_all;
 use serde_json::json;
 
+use crate::admin::install_line::{self, Action, Invitation};
 use crate::{Cell, Failure, Screen, Session, Table, Watch, context::connect::usage_error};
 use drigs_client::api::machines::{ClusterChoice, MachineView};
 use drigs_client::rpc::{
@@ -75,7 +76,13 @@ pub async fn invite(args: InviteArgs, session: &mut Session<'_>) -> Result<(), F
     session.api.change_tokens(create).await?;
     let ca = session.connection()?.connector().tls().map(|tls| tls.ca_certificates());
     let ca = ca.transpose().map_err(usage_error)?.iter().flatten().map(fingerprint).collect();
-    let join = JoinString { audience: Audience::Worker, controllers, urls: Vec::new(), ca, token };
+    let join = JoinString {
+        audience: Audience::Worker,
+        controllers: controllers.clone(),
+        urls: Vec::new(),
+        ca,
+        token,
+    };
     let line = JoinLine { join, permit: (!worker_only).then_some(permit) }.encode();
     let rights = match worker_only {
         true => "lets a machine receive jobs",
@@ -85,7 +92,9 @@ pub async fn invite(args: InviteArgs, session: &mut Session<'_>) -> Result<(), F
         "Run this on each other machine. Keep it secret: it {rights} for {expires}, or until `drigs token delete {name}`."
     ));
     let result = json!({ "name": name, "line": line });
-    session.screen.show(&result, |_| format!("sudo drigs join {line}\n"))
+    let invitation =
+        Invitation { action: Action::Join, controllers: &controllers, join_string: &line };
+    install_line::show(invitation, &format!("sudo drigs join {line}"), result, session).await
 }
 
 pub async fn choose(args: ChooseArgs, session: &mut Session<'_>) -> Result<(), Failure> {

@@ -6,8 +6,8 @@ use super::checks::{Checked, valid_name};
 use super::wire::{Malformed, Wire, invalid};
 use crate::api::machines::{
     ChoiceEffects, ClusterChoice, FreshIds, KeyFiles, MachineHealth, MachineJoin, MachineJoined,
-    MachineOrders, MachineReport, MachineRole, MachineView, MachineWorker, ProgramChunk, SetAside,
-    SetAsideId, UpgradeOrder, UpgradeResult,
+    MachineOrders, MachineReport, MachineRole, MachineView, MachineWorker, ProgramChunk,
+    ProgramDownload, SetAside, SetAsideId, UpgradeOrder, UpgradeResult,
 };
 use crate::rpc::proto;
 use drigs_core::model::{
@@ -46,6 +46,7 @@ message!((String, u64) <=> ControllerAddress { address, id });
 message!(MachineView <=> MachineView { report, online, role, controller_ready, worker, roles_settled });
 message!(MachineWorker <=> MachineWorker { heard_ms_ago, running, fault });
 message!(ProgramChunk <=> ProgramChunk { program where is_hash, offset, data });
+message!(ProgramDownload <=> ProgramDownload { path, sha256 where is_sha256, size, architecture });
 message!(UpgradeOrder <=> UpgradeOrder { id, machine, program where is_hash, controller_only });
 message!(UpgradeResult <=> UpgradeResult { id, error where short_texts::<Option<String>> });
 message!(KeyFiles <=> KeyFiles { files });
@@ -72,6 +73,10 @@ oneof!(LabChange <=> lab_change::Kind {
 /// A program's hash becomes a file name.
 fn is_hash(text: String, field: &'static str) -> Checked<String> {
     blake3::Hash::from_hex(&text).map(|_| text).or(invalid(field, "not a BLAKE3 hash"))
+}
+
+fn is_sha256(text: String, field: &'static str) -> Checked<String> {
+    is_hash(text, field).or(invalid(field, "not a SHA-256 hash"))
 }
 
 fn short_list<T>(list: Vec<T>, field: &'static str) -> Checked<Vec<T>> {
