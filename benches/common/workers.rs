@@ -232,7 +232,7 @@ impl Worker {
                         }
                         ControllerMessage::Orders { .. } | ControllerMessage::OpenLog { .. } | ControllerMessage::DeletedJobs(_) | ControllerMessage::HandOver(_) => {}
                         ControllerMessage::CheckPaths(query) => {
-                            let report = drigs_client::rpc::session::PathReport { has_account: false, id: query.id, missing: Some(Default::default()) };
+                            let report = drigs_client::rpc::session::PathReport { has_account: false, id: query.id, missing: Some(Default::default()), directory: None };
                             ensure!(outbound.send(WorkerMessage::Paths(report)).await.is_ok(), "the connection to the controller was closed");
                         }
                         ControllerMessage::Welcome(update) => self.controllers = update.controllers,

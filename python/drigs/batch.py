@@ -7,6 +7,7 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
+from drigs.directory import is_about_origin
 from drigs.errors import ApiError, DrigsError, Invalid, NotFound, Unavailable, of_status
 
 #: The cluster's limit on the jobs in one request.
@@ -48,7 +49,7 @@ def submit_all(
                 older = submission.for_older_controller(outcome) if isinstance(outcome, ApiError) else None
                 outcomes.append(_try_one(older, post_one) if older else outcome)
         for accepted in (it for it in outcomes if isinstance(it, dict)):
-            for warning in accepted.get("warnings", ()):
+            for warning in (it for it in accepted.get("warnings", ()) if not is_about_origin(it)):
                 warnings.warn(f"job {accepted['job_id']}: {warning}", stacklevel=3)
         rejected = [(index, it) for index, it in enumerate(outcomes) if isinstance(it, ApiError)]
         if rejected:

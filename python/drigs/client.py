@@ -19,7 +19,8 @@ from urllib.parse import quote
 
 from drigs import laptop
 from drigs.batch import Submission, submit_all
-from drigs.context import with_context
+from drigs.context import Origin, with_context
+from drigs.directory import is_about_origin
 from drigs.download import Artifact, extract, reporting_interruption
 from drigs.errors import DrigsError, Invalid, JobFailed, NotFound, Unavailable, Unreachable
 from drigs.login import SavedUrls, saved_login
@@ -182,7 +183,7 @@ class Client:
         }
         said = {**_as_job_keys(said), **(more or {}), **(extra or {})}
         job = job_file(work, {name: it for name, it in said.items() if it is not None}, self._is_laptop)
-        job["execution"]["env"] = with_context(job["execution"]["env"], export, self._access_token, self._is_laptop)
+        Origin(export, self._access_token, self._is_laptop).add_to(job)
         return self._send("/v1/jobs", job, self._take_files(job), strict, idempotency_key or key)
 
     def rerun(
@@ -248,16 +249,12 @@ class Client:
         said = {name: it for name, it in said.items() if it is not None}
         if said.get("files") and not isinstance(said["files"], Files):
             said["files"] = path_list(said["files"])
-        contexts: dict[frozenset[str], dict[str, str]] = {}
+        origin = Origin(export, self._access_token, self._is_laptop)
         uploads: dict[str, tuple[Files | None, dict[str, Any]]] = {}
         submissions, resolve = [], functools.cache(self._id)
         for index, work in enumerate(works):
             job = with_ids(job_file(work, said, self._is_laptop), resolve)
-            env = job["execution"]["env"]
-            # The context depends only on which variables are set.
-            if (names := frozenset(env)) not in contexts:
-                contexts[names] = with_context(env, export, self._access_token, self._is_laptop)
-            job["execution"]["env"] = {**contexts[names], **env}
+            origin.add_to(job)
             files = self._take_files(job)
             files = files if isinstance(files, Files) or not files else path_list(files)
             if repr(files) not in uploads:
@@ -297,7 +294,7 @@ class Client:
         self._warn_of_earlier_attempts(job.get("inputs"))
         uploaded, origin = self._uploaded(files, job, depth=2)
         answer = self._post_job(path, _submission(job, uploaded, origin, key or str(uuid.uuid4())), strict, **query)
-        for warning in answer.get("warnings", ()):
+        for warning in (it for it in answer.get("warnings", ()) if not is_about_origin(it)):
             warnings.warn(f"job {answer['job_id']}: {warning}", stacklevel=3)
         return str(answer["job_id"])
 

@@ -7,6 +7,10 @@ import re
 import sys
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
+
+from drigs import directory
+from drigs.login import job_defaults
 
 #: Setting one of these explicitly chooses the interpreter.
 INTERPRETER_VARIABLES = ("PATH", "VIRTUAL_ENV", "CONDA_PREFIX", "DRIGS_VIRTUAL_ENV", "DRIGS_CONDA_PREFIX")
@@ -37,6 +41,42 @@ def with_context(env: Mapping[str, str], export: str | None, token: str | None, 
             if name not in env and _is_capturable(name, value, tokens):
                 context[f"DRIGS_EXPORT_{name}"] = re.sub(r"[%\x00-\x1f\x7f-\x9f]", lambda it: f"%{ord(it[0]):02X}", value)
     return {**context, **env}
+
+
+class Origin:
+    """Adds to the jobs of one call what they take from this process."""
+
+    def __init__(self, export: str | None, token: str | None, is_laptop: bool) -> None:
+        defaults = job_defaults()
+        words = [] if export is not None else [it.strip() for it in defaults.get("export", "").split(",")]
+        self._export = next((it for it in words if it.upper() in ("ALL", "NONE")), export)
+        self._named = {name: os.environ[name] for name in words if name in os.environ}
+        self._allows_copies = defaults.get("placement") == "same-path"
+        self._token, self._is_laptop = token, is_laptop
+        self._contexts: dict[tuple[frozenset[str], str | None], dict[str, str]] = {}
+
+    def add_to(self, job: dict[str, Any]) -> None:
+        """Call it while the job file still has its `files`."""
+        execution = job["execution"]
+        env = {**self._named, **execution["env"]}
+        path = execution.get("working_dir") or env.get("DRIGS_SUBMIT_DIR")
+        is_here = not self._is_laptop and isinstance(path, str) and not (job.get("files") or job.get("project"))
+        # The context depends only on which variables are set.
+        secrets = job.get("secrets") or ()
+        key = frozenset([*env, *([secrets] if isinstance(secrets, str) else secrets)]), path if is_here else None
+        if key not in self._contexts:
+            self._contexts[key] = {**with_context(env, self._export, self._token, self._is_laptop), **self._of_directory(*key)}
+        execution["env"] = {**self._contexts[key], **env}
+
+    def _of_directory(self, names: frozenset[str], path: str | None) -> dict[str, str]:
+        found = path and directory.identity(path, self._allows_copies)
+        if not found:
+            return {}
+        if self._export is not None:
+            return {directory.DIRECTORY_ID: found}
+        has_path = names.isdisjoint(INTERPRETER_VARIABLES)
+        variables = directory.shell_variables(os.environ, lambda name: name in names or (name == "PATH" and not has_path))
+        return {directory.DIRECTORY_ID: found, directory.SHELL_VARIABLES: variables}
 
 
 def _is_capturable(name: str, value: str, tokens: list[str]) -> bool:

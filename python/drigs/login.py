@@ -16,6 +16,8 @@ from drigs import program
 
 #: `drigs login` writes each value as a JSON string. The URL is in a comment, because older programs reject unknown keys.
 SETTING = re.compile(r'^(# url|token|tls_ca|proxy):[^\S\n]+("(?:[^"\\\n]|\\.)*"|[^\s#]\S*)', re.MULTILINE)
+#: The settings for submissions, which users write.
+DEFAULT = re.compile(r"""^(export|placement):[^\S\n]+["']?([^"'#\n]*)""", re.MULTILINE)
 #: Seconds between two checks for new controllers, and the time limit of one.
 REFRESH_INTERVAL, REFRESH_TIMEOUT = 60.0, 15.0
 
@@ -110,6 +112,18 @@ def saved_login() -> dict[str, str]:
         return {key.removeprefix("# "): _text(value) for key, value in found.items()} if "# url" in found else {}
     except ValueError:
         raise ValueError(f"{path} has an invalid value; run `drigs login` again") from None
+
+
+def job_defaults() -> dict[str, str]:
+    """Returns those of the settings `export` and `placement` that the configuration file has."""
+    try:
+        text = _config_path().read_text(encoding="utf-8-sig", errors="replace")
+    except OSError:
+        return {}
+    found = {key: value.strip() for key, value in DEFAULT.findall(text)}
+    if found.get("placement", "same-path") not in ("same-directory", "same-path"):
+        raise ValueError(f"{_config_path()} has an invalid `placement`; use same-directory or same-path")
+    return found
 
 
 def _config_path() -> Path:

@@ -49,7 +49,8 @@
 ///   after the fact, for a job that resumes from them or reads them.
 /// - 29: a job records the packages that it has resolved, and the times of its uploaded files. It can build once for a sweep, or afresh.
 ///   Its time for packages has milliseconds.
-pub const FEATURE_LEVEL: u32 = 29;
+/// - 30: a job can need its submitter's directory. It gains the workers that turn out to have it, and waits while that is unavailable.
+pub const FEATURE_LEVEL: u32 = 30;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
 /// applies each entry under the same rules.
@@ -177,3 +178,5 @@ pub const COORDINATED_GANGS: u32 = 27;
 pub const OUTPUT_FILES_LEVEL: u32 = 28;
 /// First feature level with [`PackageList`](crate::model::PackageList)s, and the other rules that [`FEATURE_LEVEL`] lists.
 pub const BUILDS_LEVEL: u32 = 29;
+/// First feature level with [directory workers](crate::model::Job::directory_workers).
+pub const EXISTING_LABS: u32 = 30;

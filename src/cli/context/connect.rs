@@ -64,6 +64,19 @@ pub(crate) struct Config {
     pub(crate) proxy: Option<String>,
     pub(crate) user: Option<String>,
     pub(crate) output: Option<String>,
+    /// The default for `--export`.
+    pub(crate) export: Option<String>,
+    #[serde(default)]
+    pub(crate) placement: Placement,
+}
+
+/// The workers on which a job without an upload may run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Placement {
+    #[default]
+    SameDirectory,
+    SamePath,
 }
 
 #[derive(Debug, Deserialize)]
@@ -254,7 +267,7 @@ pub fn retry_notice(controllers: &str, left: Duration) -> String {
 }
 
 impl Config {
-    fn load() -> Result<Config, Failure> {
+    pub(crate) fn load() -> Result<Config, Failure> {
         match config_path() {
             Some(path) => Config::read(&path, std::env::var_os("DRIGS_CONFIG").is_some()),
             None => Ok(Config::default()),

@@ -58,8 +58,10 @@ pub async fn run(args: submit::SubmitArgs, session: &mut Session<'_>) -> Result<
         crate::data::output_files::print_hint(TargetRef::Job(id), session).await;
         wait::exit_status(&finished)
     });
+    let ids = [id];
     let signal = tokio::select! {
         result = &mut following => return result,
+        never = Box::pin(wait::report_lost_directories(api, &ids)) => match never {},
         signal = signals.next() => signal,
     };
     cancel().await?;

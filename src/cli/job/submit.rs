@@ -31,12 +31,12 @@ use drigs_client::api::{
 use drigs_client::spec::launchers;
 use drigs_client::spec::{self, Draft, InputError, Span, SpecFlags, SubmitContext, sbatch::Mode};
 use drigs_core::model::{
-    IdempotencyKey, JobId, JobSpec, UserName, check_user, submit_context, text,
+    DirectoryId, IdempotencyKey, JobId, JobSpec, UserName, check_user, submit_context, text,
 };
 
 pub use self::script_args::{first_positional, separate_script_args};
 use self::script_args::{has_extension, is_spec_file};
-use self::{files::Upload, laptop::Laptop};
+use self::{context::Origin, files::Upload, laptop::Laptop};
 
 #[derive(Args, Clone, Debug)]
 #[command(
@@ -98,7 +98,8 @@ const DETAILS: &str = "
 
 A script can set flags in `#DRIGS` lines (`#DRIGS -G 2 -t 1h`) or `#SBATCH` lines.
 Command-line flags override them.
-The job gets your umask and your active venv or conda environment. Pass other variables with -e or --export.";
+The job gets your umask and your active venv or conda environment. Without an upload, it runs in your directory,
+with variables such as PATH, PYTHONPATH and HF_HOME. Pass other variables with -e or --export.";
 
 fn key(text: &str) -> Result<String, String> {
     match text.is_empty() || text.len() > 200 || text.chars().any(char::is_control) {
@@ -129,11 +130,17 @@ impl Prepared {
         let directory = env.directory.as_deref().unwrap_or("/");
         let chose_optional_artifacts = draft.remote.optional_artifacts.is_some();
         let (draft, platform) = (project::with_defaults(draft, directory)?, Platform::current()?);
+        let draft = context::with_default_export(draft)?;
+        let origin = Origin::of(&draft);
         let draft = match platform {
             Platform::Linux => context::capture(draft),
             Platform::Laptop => laptop::with_relative_script(draft, directory),
         };
-        Ok(Prepared { chose_optional_artifacts, ..Prepared::from_complete(draft, env, platform)? })
+        let mut prepared = Prepared::from_complete(draft, env, platform)?;
+        if platform == Platform::Linux && !prepared.has_files() {
+            origin.record(&mut prepared.spec)?;
+        }
+        Ok(Prepared { chose_optional_artifacts, ..prepared })
     }
 
     /// Prepares a job that repeats another. It takes nothing from this shell or directory unless a flag says so.
@@ -144,7 +151,21 @@ impl Prepared {
         let platform = Platform::current()?;
         let captures = draft.export.is_some() && platform == Platform::Linux;
         let draft = if captures { context::capture(draft) } else { draft };
-        Prepared::from_complete(draft, &submit_env(screen), platform)
+        let mut prepared = Prepared::from_complete(draft, &submit_env(screen), platform)?;
+        if captures {
+            prepared.spec.env.remove(submit_context::SHELL_VARIABLES);
+        }
+        // The owner may have replaced the directory since.
+        let recorded = DirectoryId::of(&prepared.spec);
+        let mut renewed = prepared.spec.clone();
+        Origin::DIRECTORY.record(&mut renewed)?;
+        if recorded
+            .zip(DirectoryId::of(&renewed))
+            .is_some_and(|(old, new)| old.is_on_machine_of(&new))
+        {
+            prepared.spec = renewed;
+        }
+        Ok(prepared)
     }
 
     fn from_complete(

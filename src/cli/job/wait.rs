@@ -8,9 +8,10 @@ use tokio::time::{Instant, timeout_at};
 use crate::attach::outage::{MAX_OUTAGE, RETRY_INTERVAL};
 use crate::job::lookup::JobArg;
 use crate::{Failure, Session, code, job::jobs};
-use drigs_client::api::{ApiError, EndingView, ErrorKind, JobView, json};
+use drigs_client::api::{Api, ApiError, EndingView, ErrorKind, JobView, json};
 use drigs_client::spec;
-use drigs_core::model::{JobId, Millis, TaskState};
+use drigs_client::telemetry::{print_stderr, sanitize::sanitize};
+use drigs_core::model::{Job, JobId, Millis, TaskState};
 
 #[derive(Args, Clone, Debug)]
 pub struct WaitArgs {
@@ -24,6 +25,7 @@ pub struct WaitArgs {
 
 /// Timeout of one long poll for the jobs' completion.
 const POLL_TIMEOUT: Duration = Duration::from_secs(30);
+const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 /// Extra time that `drigs wait` allows for the controller's reply after `--timeout` expires. The request is a long poll that the
 /// controller may answer only at the deadline, so the reply can arrive slightly late.
 const REPLY_GRACE: Duration = Duration::from_secs(1);
@@ -51,8 +53,9 @@ pub async fn until_finished(
     session: &mut Session<'_>,
 ) -> Result<Vec<JobView>, Failure> {
     let names: Vec<String> = ids.iter().map(JobId::to_string).collect();
-    let names = names.join(" ");
+    let (names, api) = (names.join(" "), session.api);
     tokio::select! {
+        never = Box::pin(report_lost_directories(api, ids)) => match never {},
         jobs = poll(ids, timeout, session) => return jobs,
         Ok(()) = tokio::signal::ctrl_c() => {}
     }
@@ -60,6 +63,20 @@ pub async fn until_finished(
         "\njob {names} was not cancelled; use `drigs wait {names}` to keep waiting or `drigs cancel {names}` to cancel"
     ));
     Err(Failure::quiet(code::INTERRUPTED))
+}
+
+/// Tells the user once of each job that waits for an unreachable machine. Never ends.
+pub async fn report_lost_directories(api: &dyn Api, ids: &[JobId]) -> std::convert::Infallible {
+    let mut told = std::collections::BTreeSet::new();
+    loop {
+        tokio::time::sleep(WARNING_INTERVAL).await;
+        let jobs = api.wait(ids.to_vec(), Duration::ZERO).await.map(|it| it.jobs);
+        for warning in jobs.into_iter().flatten().flat_map(|it| it.warnings) {
+            if warning.starts_with(Job::WAITS_FOR_DIRECTORY) && told.insert(warning.clone()) {
+                print_stderr(format_args!("drigs: warning: {}", sanitize(&warning)));
+            }
+        }
+    }
 }
 
 /// Like [`until_finished`], for callers that handle Ctrl-C themselves.

@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use crate::Failure;
-use crate::job::submit::context::capture;
+use crate::context::platform::Platform;
+use crate::job::submit::context::{Origin, capture};
 use crate::slurm::context::{Context, now, warn};
 use crate::slurm::options::{Opt, Options, Program};
 use crate::slurm::translation::{Submitter, Translation};
@@ -97,6 +98,9 @@ async fn build(
         capture(draft).finish(&SubmitContext { now: now(), time_zone, directory: Some(directory) });
     let mut spec = spec.map_err(|error| Failure::failed(error.to_string()))?;
     translation.complete(&mut spec)?;
+    if Platform::current()? == Platform::Linux {
+        Origin::DIRECTORY.record(&mut spec)?;
+    }
     let read = |path: &Path| launchers::read_shared(&spec, path);
     translation.warnings.extend(launchers::script_warning(&spec, &read));
     Ok((spec, translation.warnings))

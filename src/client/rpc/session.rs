@@ -33,6 +33,8 @@ pub struct PathQuery {
     pub id: u64,
     pub user: UserName,
     pub paths: HostPaths,
+    /// The JSON of the submitter's [`DirectoryId`](drigs_core::model::DirectoryId).
+    pub directory_id: Option<String>,
 }
 
 /// The answer to the [`PathQuery`] with this id.
@@ -41,6 +43,8 @@ pub struct PathReport {
     pub id: u64,
     /// `None` if the worker cannot tell, for example because it lacks the user's account.
     pub missing: Option<MissingPaths>,
+    /// `None` if the query has no [`PathQuery::directory_id`].
+    pub directory: Option<drigs_core::model::DirectoryMatch>,
     /// In the answer to a query without paths: whether the user's jobs would run under a person's account.
     pub has_account: bool,
 }

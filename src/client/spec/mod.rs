@@ -6,6 +6,9 @@
 mod builder;
 mod constraints;
 pub mod dependency_file;
+#[cfg(target_os = "linux")]
+#[doc(hidden)]
+pub mod directory_identity;
 mod draft;
 mod entrypoint;
 mod error;

@@ -64,6 +64,7 @@ pub fn job(state: &State, reasons: &Reasons, id: JobId, job: &Job) -> JobView {
         let attempt = state.tasks_of(id).find_map(|(_, task)| task.attempt());
         view.started_at = attempt.and_then(|it| it.started_at).or(view.started_at);
     }
+    view.warnings.extend(drigs_core::scheduler::directory::lost_warning(state, id, job));
     let mut workers = BTreeSet::new();
     for (_, task) in state.tasks_of(id) {
         let parts = task.attempt().into_iter().flat_map(|attempt| &attempt.parts);

@@ -19,6 +19,7 @@ use crate::{
     gateway::registry::Registry,
     history::events::EventFeed,
     leadership::{
+        directories,
         leader::{self, SharedPlanner},
         preparer, time, upgrade,
     },
@@ -120,6 +121,8 @@ impl ControllerServices {
             move || clock.now()
         });
         let replica = Replica { raft: raft.clone(), terms: terms.clone(), clock: clock.clone() };
+        let adding = directories::run(replica.clone(), sessions.clone());
+        drigs_client::spawn(stopping.clone().run_until_cancelled_owned(adding));
         let has_storage = storage.is_some();
         if has_storage {
             let preparing = preparer::run(replica.clone(), planner.clone(), sessions.clone());

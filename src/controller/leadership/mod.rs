@@ -2,6 +2,7 @@
 
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
 mod autoscaler;
+pub(crate) mod directories;
 mod last_error;
 pub(crate) mod leader;
 mod left_out;

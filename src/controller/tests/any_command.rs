@@ -318,6 +318,7 @@ fn leader() -> impl Strategy<Value = Command> {
         2 => (attempt_id(), "[ab]", "[12]").prop_map(|(attempt, key, line)| Command::RecordPackages {
             attempt, list: drigs_core::model::PackageList { key, lines: vec![line], is_fallback: false }
         }),
+        1 => attempt_id().prop_map(|it| Command::AddDirectoryWorkers { job: it.task.job, workers: [2].into_iter().collect() }),
         1 => (attempt_id(), worker_id()).prop_map(|(attempt, worker)| Command::RecordExpiry { attempt, worker }),
         1 => (attempt_id(), worker_id()).prop_map(|(attempt, worker)| Command::RecordDeletion { attempt, worker }),
         3 => (attempt_id(), worker_id()).prop_map(|(attempt, worker)| Command::ReleasePart { attempt, worker, epoch: Epoch(1) }),

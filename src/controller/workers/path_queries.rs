@@ -1,4 +1,4 @@
-//! Asks the workers which of them have the [`HostPaths`] of a new job, so that the job can prefer those.
+//! Asks the workers which of them have the [`HostPaths`] of a job, so that the job runs on those.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,16 +14,36 @@ use tokio::{
 use crate::raft::Raft;
 use drigs_client::rpc::session::{ControllerMessage, PathQuery, PathReport};
 use drigs_core::level::EXACT_RESULTS_LEVEL;
+use drigs_core::model::submit_context::{NEEDS_DIRECTORY, SHELL_VARIABLES};
 use drigs_core::model::{
-    Capabilities, Collect as _, HostPaths, IndexSet, JobSpec, MissingPaths, UserName, WorkerId,
-    is_default,
+    Capabilities, Collect as _, DirectoryId, DirectoryMatch, HostPaths, IndexSet, JobSpec,
+    MissingPaths, UserName, WorkerId, is_default,
 };
+use drigs_core::scheduler::directory::{self, PathAnswer};
 use drigs_core::scheduler::preferred_workers;
 use drigs_core::state::State;
 
 /// The recent queries. Submissions of one user with the same paths share one query.
 #[derive(Debug, Default)]
 pub struct PathQueries(Mutex<Recent>);
+
+/// What the workers are asked about a job.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Question {
+    user: UserName,
+    paths: HostPaths,
+    directory: Option<DirectoryId>,
+}
+
+/// The workers that a new job uses.
+#[derive(Debug, Default)]
+pub struct Preference {
+    /// The job's [`preferred`](drigs_core::model::Job::preferred) workers.
+    pub preferred: IndexSet,
+    /// The job's [`fallback`](drigs_core::model::Job::fallback).
+    pub fallback: Option<IndexSet>,
+    pub warning: Option<String>,
+}
 
 #[derive(Debug, Default)]
 struct Recent {
@@ -34,75 +54,121 @@ struct Recent {
 
 #[derive(Debug)]
 struct Query {
-    user: UserName,
-    paths: HostPaths,
-    sent_at: Instant,
+    question: Question,
+    began: Instant,
     answers: watch::Sender<Answers>,
 }
 
 #[derive(Debug, Default)]
 struct Answers {
+    /// When the latest worker was added to `awaited`.
+    asked_at: Option<Instant>,
     awaited: BTreeSet<WorkerId>,
-    missing: BTreeMap<WorkerId, MissingPaths>,
-    /// Whether any two values of `missing` differ.
-    differ: bool,
-    with_account: BTreeSet<WorkerId>,
+    /// Those of `awaited` that had no session, as just after a change of leader.
+    unsent: BTreeSet<WorkerId>,
+    received: BTreeMap<WorkerId, PathReport>,
 }
 
 /// A function that queues a message for a worker, and returns whether it could.
 type SendFn<'a> = &'a (dyn Fn(WorkerId, ControllerMessage) -> bool + Sync);
+type WorkersFn<'a> = &'a (dyn Fn() -> Vec<WorkerId> + Sync);
 
 /// Maximum time for which a submission waits for the workers' answers.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Replaces [`ANSWER_TIMEOUT`] while no worker has confirmed the submitter's directory, and for a question about accounts.
+const LONG_TIMEOUT: Duration = Duration::from_secs(3);
+const RESEND_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the answers to a query are reused.
 const MAX_AGE: Duration = Duration::from_secs(5);
 const MAX_QUERIES: usize = 256;
-const ACCOUNT_TIMEOUT: Duration = Duration::from_secs(3);
+/// What a worker counts as lacking if it does not answer, or cannot tell.
+const EVERYTHING: MissingPaths = MissingPaths {
+    dataset_paths: u32::MAX,
+    directory: true,
+    environments: u32::MAX,
+    cached_datasets: u32::MAX,
+};
+
+impl Question {
+    pub fn new(state: &State, user: &UserName, spec: &JobSpec) -> Question {
+        let mut paths = HostPaths::of(spec);
+        for used in &spec.project().datasets {
+            state.find_dataset(&used.reference, user).iter().for_each(|it| paths.add_dataset(it));
+        }
+        Question { user: user.clone(), paths, directory: DirectoryId::of(spec) }
+    }
+
+    /// Whether one answer serves both questions. A directory stays the same while its files change.
+    pub fn is_like(&self, other: &Question) -> bool {
+        let stable =
+            |it: &Question| it.directory.clone().map(|it| DirectoryId { changed: 0, ..it });
+        self.user == other.user && self.paths == other.paths && stable(self) == stable(other)
+    }
+}
 
 impl PathQueries {
-    /// Returns the [preferred workers](drigs_core::model::Job::preferred) of a job that `user` submits, and its
-    /// [fallback](drigs_core::model::Job::fallback).
+    /// Chooses the workers for a job that `user` submits, and records in `spec` whether it may use no others.
     pub async fn preferred(
         &self,
         raft: &Raft,
         user: &UserName,
-        spec: &JobSpec,
+        spec: &mut JobSpec,
         send: SendFn<'_>,
-    ) -> (IndexSet, Option<IndexSet>) {
-        let mut paths = HostPaths::of(spec);
-        for used in &spec.project().datasets {
-            raft.read(|state| {
-                state
-                    .find_dataset(&used.reference, user)
-                    .iter()
-                    .for_each(|it| paths.add_dataset(it));
-            });
-        }
+    ) -> Preference {
+        let question = raft.read(|state| Question::new(state, user, spec));
         let has_choice = |state: &State| {
             state.counters.feature_level >= EXACT_RESULTS_LEVEL
                 && state.workers.keys().nth(1).is_some()
         };
-        if is_default(&paths) || !raft.read(has_choice) {
-            return (IndexSet::new(), None);
+        // A rerun has those of its original.
+        spec.env.remove(NEEDS_DIRECTORY);
+        if question.directory.is_none() {
+            spec.take_origin();
+            if is_default(&question.paths) || !raft.read(has_choice) {
+                return Preference::default();
+            }
         }
-        let missing = self.ask(user, paths, &|| raft.read(capable_workers), send).await;
-        let mut essential = missing.clone();
-        essential.values_mut().for_each(|it| it.cached_datasets = 0);
-        let [preferred, fallback] =
-            raft.read(|state| [&missing, &essential].map(|it| preferred_workers(state, spec, it)));
-        let fallback = (fallback != preferred).then_some(fallback);
-        (preferred, fallback)
+        let answers = self.answers(raft, &question, send).await;
+        let Some(id) = &question.directory else {
+            return raft.read(|state| by_paths(state, spec, &answers));
+        };
+        let choice = raft.read(|state| directory::choose(state, spec, id, &answers));
+        if !choice.is_known {
+            // The shell of a machine outside the lab would hide the workers' programs.
+            spec.env.remove(SHELL_VARIABLES);
+        }
+        if choice.workers.is_empty() {
+            let preference = raft.read(|state| by_paths(state, spec, &answers));
+            return Preference { warning: choice.warning, ..preference };
+        }
+        spec.env.insert(NEEDS_DIRECTORY.to_owned(), String::new());
+        let fallback = (choice.workers != choice.preferred).then_some(choice.workers);
+        Preference { preferred: choice.preferred, fallback, warning: choice.warning }
+    }
+
+    /// Returns the answers that arrive in time.
+    pub async fn answers(
+        &self,
+        raft: &Raft,
+        question: &Question,
+        send: SendFn<'_>,
+    ) -> BTreeMap<WorkerId, PathAnswer> {
+        let reports = self.ask(question, &|| raft.read(capable_workers), send).await;
+        let answer = |it: PathReport| PathAnswer {
+            missing: it.missing.unwrap_or(EVERYTHING),
+            directory: it.directory,
+        };
+        reports.into_iter().map(|(id, it)| (id, answer(it))).into_map()
     }
 
     /// Returns the names of the workers that [have an account](PathReport::has_account) for `user`.
     pub async fn accounts(&self, raft: &Raft, user: &UserName, send: SendFn<'_>) -> Vec<String> {
-        let (_, mut answers) =
-            self.start(user, HostPaths::default(), raft.read(capable_workers), send);
-        let complete = async { answers.wait_for(|it| it.awaited.is_empty()).await.is_ok() };
-        let _ = tokio::time::timeout(ACCOUNT_TIMEOUT, complete).await;
-        let found = answers.borrow().with_account.clone();
+        let question =
+            Question { user: user.clone(), paths: HostPaths::default(), directory: None };
+        let reports = self.ask(&question, &|| raft.read(capable_workers), send).await;
+        let found = reports.iter().filter(|(_, it)| it.has_account);
         raft.read(|state| {
-            found.iter().filter_map(|id| Some(state.workers.get(id)?.name.to_string())).collect()
+            found.filter_map(|(id, _)| Some(state.workers.get(id)?.name.to_string())).collect()
         })
     }
 
@@ -112,69 +178,96 @@ impl PathQueries {
         let Some(query) = recent.queries.get(&report.id) else { return };
         query.answers.send_if_modified(|answers| {
             let is_awaited = answers.awaited.remove(&worker);
-            answers.with_account.extend((is_awaited && report.has_account).then_some(worker));
-            if let Some(missing) = report.missing.filter(|_| is_awaited) {
-                answers.differ |= answers.missing.values().next().is_some_and(|it| *it != missing);
-                answers.missing.insert(worker, missing);
-            }
+            answers.received.extend(is_awaited.then_some((worker, report)));
             is_awaited && answers.awaited.is_empty()
         });
     }
 
-    /// Returns what each worker that answers in time lacks. Returns nothing if their answers are all alike.
     async fn ask(
         &self,
-        user: &UserName,
-        paths: HostPaths,
-        workers: &(dyn Fn() -> Vec<WorkerId> + Sync),
+        question: &Question,
+        workers: WorkersFn<'_>,
         send: SendFn<'_>,
-    ) -> BTreeMap<WorkerId, MissingPaths> {
-        let found = self.0.lock().find(user, &paths);
-        let (sent_at, mut answers) =
-            found.unwrap_or_else(|| self.start(user, paths, workers(), send));
-        let complete = async { answers.wait_for(|it| it.awaited.is_empty()).await.is_ok() };
-        let _ = timeout_at(sent_at + ANSWER_TIMEOUT, complete).await;
-        let answers = answers.borrow();
-        if answers.differ { answers.missing.clone() } else { BTreeMap::new() }
+    ) -> BTreeMap<WorkerId, PathReport> {
+        let (id, mut answers) = self.0.lock().find_or_add(question);
+        self.send(id, &workers(), send);
+        loop {
+            let deadline = answers.borrow_and_update().deadline(question);
+            let Some(deadline) = deadline.filter(|it| Instant::now() < *it) else { break };
+            let changed =
+                timeout_at(deadline.min(Instant::now() + RESEND_INTERVAL), answers.changed());
+            match changed.await {
+                Ok(Ok(())) => {}
+                Ok(Err(_)) => break,
+                Err(_) => self.send(id, &[], send),
+            }
+        }
+        answers.borrow().received.clone()
     }
 
-    fn start(
-        &self,
-        user: &UserName,
-        paths: HostPaths,
-        workers: Vec<WorkerId>,
-        send: SendFn<'_>,
-    ) -> (Instant, watch::Receiver<Answers>) {
-        // The lock keeps an answer from arriving before its query is stored.
-        let mut recent = self.0.lock();
-        if let Some(concurrent) = recent.find(user, &paths) {
-            return concurrent;
-        }
-        recent.last_id += 1;
-        let (id, sent_at) = (recent.last_id, Instant::now());
-        let query = PathQuery { id, user: user.clone(), paths };
-        let is_sent = |it: &WorkerId| send(*it, ControllerMessage::CheckPaths(query.clone()));
-        let awaited = workers.into_iter().filter(is_sent).into_set();
-        let (answers, receiver) = watch::channel(Answers { awaited, ..Answers::default() });
-        recent.queries.insert(id, Query { user: query.user, paths: query.paths, sent_at, answers });
-        if recent.queries.len() > MAX_QUERIES {
-            recent.queries.pop_first();
-        }
-        (sent_at, receiver)
+    /// Sends a query to those of `workers` that have not got it, and to the workers that could not get it before.
+    fn send(&self, id: u64, workers: &[WorkerId], send: SendFn<'_>) {
+        // The lock keeps an answer from arriving before its worker is awaited.
+        let recent = self.0.lock();
+        let Some(Query { question, answers, .. }) = recent.queries.get(&id) else { return };
+        answers.send_if_modified(|answers| {
+            for worker in workers.iter().filter(|it| !answers.received.contains_key(it)) {
+                if answers.awaited.insert(*worker) {
+                    answers.unsent.insert(*worker);
+                    answers.asked_at = Some(Instant::now());
+                }
+            }
+            answers.unsent.retain(|worker| {
+                let Question { user, paths, directory } = question.clone();
+                let directory_id = directory.as_ref().map(DirectoryId::to_json);
+                let query = PathQuery { id, user, paths, directory_id };
+                !send(*worker, ControllerMessage::CheckPaths(query))
+            });
+            false
+        });
+    }
+}
+
+impl Answers {
+    /// Returns until when further answers are awaited.
+    fn deadline(&self, question: &Question) -> Option<Instant> {
+        self.awaited.first()?;
+        let is_urgent = match question.directory {
+            Some(_) => self.received.values().all(|it| it.directory != Some(DirectoryMatch::Same)),
+            None => is_default(&question.paths),
+        };
+        Some(self.asked_at? + if is_urgent { LONG_TIMEOUT } else { ANSWER_TIMEOUT })
     }
 }
 
 impl Recent {
-    fn find(
-        &mut self,
-        user: &UserName,
-        paths: &HostPaths,
-    ) -> Option<(Instant, watch::Receiver<Answers>)> {
+    fn find_or_add(&mut self, question: &Question) -> (u64, watch::Receiver<Answers>) {
         let now = Instant::now();
-        self.queries.retain(|_, query| now < query.sent_at + MAX_AGE);
-        let query = self.queries.values().find(|it| it.user == *user && it.paths == *paths)?;
-        Some((query.sent_at, query.answers.subscribe()))
+        // A query that is too old for reuse may still have a submission that waits for it.
+        self.queries.retain(|_, query| now < query.began + MAX_AGE + LONG_TIMEOUT);
+        let is_usable = |it: &Query| now < it.began + MAX_AGE && it.question.is_like(question);
+        if let Some((id, query)) = self.queries.iter().find(|(_, it)| is_usable(it)) {
+            return (*id, query.answers.subscribe());
+        }
+        self.last_id += 1;
+        let (answers, receiver) = watch::channel(Answers::default());
+        self.queries
+            .insert(self.last_id, Query { question: question.clone(), began: now, answers });
+        if self.queries.len() > MAX_QUERIES {
+            self.queries.pop_first();
+        }
+        (self.last_id, receiver)
     }
+}
+
+/// Prefers the workers that lack the fewest paths.
+fn by_paths(state: &State, spec: &JobSpec, answers: &BTreeMap<WorkerId, PathAnswer>) -> Preference {
+    let lacks = |id: WorkerId| (id, answers.get(&id).map_or(EVERYTHING, |it| it.missing));
+    let missing = capable_workers(state).into_iter().map(lacks).into_map();
+    let mut essential = missing.clone();
+    essential.values_mut().for_each(|it| it.cached_datasets = 0);
+    let [preferred, fallback] = [&missing, &essential].map(|it| preferred_workers(state, spec, it));
+    Preference { fallback: (fallback != preferred).then_some(fallback), preferred, warning: None }
 }
 
 fn capable_workers(state: &State) -> Vec<WorkerId> {
@@ -187,50 +280,68 @@ fn capable_workers(state: &State) -> Vec<WorkerId> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use DirectoryMatch::{Copy, Same};
 
-    const NOTHING: MissingPaths =
-        MissingPaths { directory: false, environments: 0, dataset_paths: 0, cached_datasets: 0 };
-    const DIRECTORY: MissingPaths = MissingPaths { directory: true, ..NOTHING };
-
-    /// Submits to the workers 1 to 3, which answer query `id` as listed. Returns the answers that count, and the time taken.
+    /// Submits to `workers`, of which those in `answers` answer query `id`. Returns the answers that count, and the time taken.
     async fn submit(
         queries: &PathQueries,
-        user: &str,
-        id: u64,
-        answers: &[(u64, Option<MissingPaths>)],
+        (user, changed): (&str, u64),
+        workers: u64,
+        (id, answers): (u64, &[(u64, DirectoryMatch)]),
     ) -> (Vec<u64>, Duration) {
-        let (user, began) = (UserName::from(user), Instant::now());
-        let (workers, send) = (|| [1, 2, 3].map(WorkerId).to_vec(), |_, _| true);
-        let ask = queries.ask(&user, HostPaths::default(), &workers, &send);
+        let directory = Some(DirectoryId { changed, ..DirectoryId::default() });
+        let question = Question { user: user.into(), paths: HostPaths::default(), directory };
+        let (workers, send) = (|| (1..=workers).map(WorkerId).collect(), |_, _| true);
         let answer = async {
-            for (worker, missing) in answers {
-                queries.record(
-                    WorkerId(*worker),
-                    PathReport { has_account: false, id, missing: *missing },
-                );
+            for (worker, found) in answers {
+                let report =
+                    PathReport { id, missing: None, directory: Some(*found), has_account: false };
+                queries.record(WorkerId(*worker), report);
             }
         };
-        let (missing, ()) = futures::future::join(ask, answer).await;
-        (missing.keys().map(|it| it.0).collect(), began.elapsed())
+        let began = Instant::now();
+        let (reports, ()) =
+            futures::future::join(queries.ask(&question, &workers, &send), answer).await;
+        (reports.keys().map(|it| it.0).collect(), began.elapsed())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn answers_are_reused_briefly_for_the_same_user() {
-        let queries = PathQueries::default();
-        let mixed = [(1, Some(NOTHING)), (2, Some(DIRECTORY)), (3, None)];
-        let alike = [1, 2, 3].map(|worker| (worker, Some(DIRECTORY)));
-        assert_eq!(submit(&queries, "ann", 1, &mixed).await, (vec![1, 2], Duration::ZERO));
-        assert_eq!(submit(&queries, "ann", 2, &alike).await, (vec![1, 2], Duration::ZERO));
-        assert_eq!(submit(&queries, "bob", 2, &alike).await, (vec![], Duration::ZERO));
+    async fn answers_are_reused_briefly_for_the_same_user_and_a_new_worker_is_asked() {
+        let (queries, both) = (PathQueries::default(), [(1, Same), (2, Copy)]);
+        let at_once = |workers: &[u64]| (workers.to_vec(), Duration::ZERO);
+        assert_eq!(submit(&queries, ("ann", 1), 2, (1, &both)).await, at_once(&[1, 2]));
+        assert_eq!(submit(&queries, ("ann", 2), 2, (1, &[])).await, at_once(&[1, 2]));
+        assert_eq!(submit(&queries, ("ann", 2), 3, (1, &[(3, Same)])).await, at_once(&[1, 2, 3]));
+        assert_eq!(submit(&queries, ("bob", 2), 2, (2, &both)).await, at_once(&[1, 2]));
         tokio::time::advance(MAX_AGE).await;
-        assert_eq!(submit(&queries, "ann", 3, &alike).await, (vec![], Duration::ZERO));
+        assert_eq!(submit(&queries, ("ann", 2), 2, (3, &both)).await, at_once(&[1, 2]));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_worker_delays_one_submission_and_unasked_workers_do_not_count() {
-        let queries = PathQueries::default();
-        let answers = [(1, Some(NOTHING)), (2, Some(DIRECTORY)), (9, Some(NOTHING))];
-        assert_eq!(submit(&queries, "ann", 1, &answers).await, (vec![1, 2], ANSWER_TIMEOUT));
-        assert_eq!(submit(&queries, "ann", 1, &[]).await, (vec![1, 2], Duration::ZERO));
+        let (queries, answers) = (PathQueries::default(), [(1, Same), (2, Copy), (9, Same)]);
+        assert_eq!(
+            submit(&queries, ("ann", 1), 3, (1, &answers)).await,
+            (vec![1, 2], ANSWER_TIMEOUT)
+        );
+        assert_eq!(submit(&queries, ("ann", 1), 3, (1, &[])).await, (vec![1, 2], Duration::ZERO));
+        assert_eq!(
+            submit(&queries, ("bob", 1), 3, (2, &[(2, Copy)])).await,
+            (vec![2], LONG_TIMEOUT)
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_worker_that_reconnects_to_a_new_leader_is_asked() {
+        let (queries, began, sent) = (PathQueries::default(), Instant::now(), Mutex::new(0));
+        let directory = Some(DirectoryId::default());
+        let question = Question { user: "ann".into(), paths: HostPaths::default(), directory };
+        let send = |_, _| {
+            let has_session = began.elapsed() > ANSWER_TIMEOUT;
+            *sent.lock() += u32::from(has_session);
+            has_session
+        };
+        queries.ask(&question, &|| vec![WorkerId(1)], &send).await;
+        assert_eq!(*sent.lock(), 1);
     }
 }

@@ -79,6 +79,7 @@ pub use self::cluster::settings::{Setting, Settings};
 pub use self::cluster::token::{Grant, Role, Token, TokenChange, TokenHash};
 pub use self::jobs::batch::{AllocatedNode, Batch, Features, NodeRequirements, StdioFiles, Steps};
 pub use self::jobs::condition::{Blocker, Blockers, Condition, Constraints, DependencyKind};
+pub use self::jobs::directory::{DirectoryId, DirectoryMatch, Storage};
 pub use self::jobs::files::Files;
 pub use self::jobs::host_paths::{HostPaths, MissingPaths};
 pub use self::jobs::job::{FirstFailure, GpuFaults, Hold, Job};
@@ -89,6 +90,7 @@ pub use self::jobs::project::{
 };
 pub use self::jobs::readers::Readers;
 pub use self::jobs::remote::{Input, OutputState, Remote, Resume, ResumeOutput, Service};
+pub use self::jobs::shell_variables::{Access, ShellVariables};
 pub use self::jobs::sleep::Sleep;
 pub use self::jobs::spec::ShortSpec;
 pub use self::jobs::spec::{

@@ -7,7 +7,7 @@ use crate::{
     level::COORDINATED_GANGS,
     model::{
         BlobKind, Capabilities, Collect as _, CudaCode, GpuRequest, IndexSet, Job, JobId, JobSpec,
-        Layout, MissingPaths, Part, Slice, TaskId, Timestamp, Worker, WorkerId, WorkerName,
+        MissingPaths, Part, Slice, TaskId, Timestamp, Worker, WorkerId, WorkerName,
     },
     scheduler::{
         View,
@@ -28,6 +28,7 @@ const FAILS_QUICKLY: &str =
     "avoided for now, because tasks like this one failed there quickly, and run elsewhere";
 const ON_TRIAL: &str = "tried with one task at a time, because several like this one failed there quickly; `drigs release JOB` ends that";
 const NOT_PREFERRED: &str = "not known to have the job's directory and Python environment";
+const LACKS_DIRECTORY: &str = "not known to have the submitter's directory and Python environment";
 const TOO_OLD: &str = "too old to restore a checkpoint of several nodes";
 const LACKS_DATA: &str = "not known to have the job's datasets";
 
@@ -48,7 +49,7 @@ pub(super) fn restrictions(
     let too_old = too_old_to_restore(state, id, job);
     // Preferences could leave the job only those workers.
     if !too_old.is_empty() {
-        avoided.retain(|_, reason| *reason == REFUSED);
+        avoided.retain(|_, reason| [REFUSED, LACKS_DIRECTORY].contains(reason));
         avoided.extend(too_old.into_iter().map(|it| (it.name.clone(), TOO_OLD)));
     }
     (avoided, gpus)
@@ -195,7 +196,7 @@ pub(super) fn follows_preference(state: &State, id: JobId, job: &Job, now: Times
     restrictions(state, id, job, now)
         .0
         .values()
-        .any(|reason| [NOT_PREFERRED, LACKS_DATA].contains(reason))
+        .any(|reason| [NOT_PREFERRED, LACKS_DATA, LACKS_DIRECTORY].contains(reason))
 }
 
 /// Returns the [preferred workers](Job::preferred) of a new job: the suitable ones that lack the least. Returns none if all
@@ -206,13 +207,8 @@ pub fn preferred_workers(
     missing: &BTreeMap<WorkerId, MissingPaths>,
 ) -> IndexSet {
     let class = JobClass::new(state, spec);
-    // With `--nodes any`, a worker may contribute a single GPU.
-    let is_suitable = |id: &WorkerId| {
-        state.workers.get(id).is_some_and(|worker| match spec.layout {
-            Layout::Anywhere => class.admits(worker) && class.matching_gpus(worker).count() > 0,
-            Layout::Single | Layout::Nodes(_) => class.could_run_on(worker),
-        })
-    };
+    let is_suitable =
+        |id: &WorkerId| state.workers.get(id).is_some_and(|it| class.could_take_part(it));
     let suitable = Vec::from_iter(missing.iter().filter(|(id, _)| is_suitable(id)));
     let least = suitable.iter().map(|(_, it)| **it).min();
     let best = Vec::from_iter(suitable.iter().filter(|(_, it)| Some(**it) == least));
@@ -222,11 +218,16 @@ pub fn preferred_workers(
     best.into_iter().filter_map(|(id, _)| u32::try_from(id.0).ok()).collect()
 }
 
-/// Returns the class of a job that avoids only `refusers`, and the GPUs that its packages cannot use.
+/// Returns the class of a job that avoids only `refusers`, the workers without its directory, and the GPUs that its packages cannot use.
 fn class_without(state: &State, job: &Job, refusers: BTreeSet<WorkerName>) -> JobClass {
     let cuda_code = job.findings.as_ref().map(|it| it.cuda_code.clone()).unwrap_or_default();
+    let mut avoided = refusers.into_iter().map(|name| (name, REFUSED)).into_map();
+    if job.directory_workers().is_some() {
+        let others = state.workers.iter().filter(|(id, _)| job.lacks_directory_on(**id));
+        avoided.extend(others.map(|(_, it)| (it.name.clone(), LACKS_DIRECTORY)));
+    }
     JobClass {
-        avoided: refusers.into_iter().map(|name| (name, REFUSED)).into_map(),
+        avoided,
         gpus: GpuFilter { cuda_code, small: None },
         ..JobClass::new(state, &job.spec)
     }

@@ -191,6 +191,14 @@ impl JobClass {
             && self.unmet_cuda(worker).is_none()
     }
 
+    /// Whether the worker could be one of a task's workers. With `--nodes any`, it may contribute a single GPU.
+    pub fn could_take_part(&self, worker: &Worker) -> bool {
+        match self.layout {
+            Layout::Anywhere => self.admits(worker) && self.matching_gpus(worker).count() > 0,
+            Layout::Single | Layout::Nodes(_) => self.could_run_on(worker),
+        }
+    }
+
     /// Returns the CUDA version that the job needs, if the worker's driver is older or unknown.
     pub fn unmet_cuda(&self, worker: &Worker) -> Option<CudaVersion> {
         self.min_cuda.filter(|min| CudaVersion::of_worker(&worker.labels) < Some(*min))

@@ -11,6 +11,8 @@ mod backfill;
 mod capacity;
 mod class;
 mod context;
+#[doc(hidden)]
+pub mod directory;
 mod explain;
 mod fair_share;
 mod feasibility;

@@ -168,6 +168,7 @@ fn reduce(full: &JobSpec, may_run_programs: bool) -> JobSpec {
         return spec;
     }
     spec.env.clone_from(&full.env);
+    spec.take_origin();
     spec.env.retain(|name, _| name != SUBMIT_DIR && !RESOLVED_AT_START.contains(&name.as_str()));
     spec
 }

@@ -264,6 +264,11 @@ pub enum Command {
     EndDataWait {
         job: JobId,
     },
+    /// Adds to the [directory workers](crate::model::Job::directory_workers) of a job that has some.
+    AddDirectoryWorkers {
+        job: JobId,
+        workers: IndexSet,
+    },
     /// Puts tasks of a service to [sleep](crate::model::Sleep), or wakes them.
     SetAsleep {
         job: JobId,
@@ -423,6 +428,7 @@ impl Command {
             Command::SetStage { .. } | Command::RecordDeletion { .. } => STAGES_LEVEL,
             Command::SetProgress { .. } => crate::level::COORDINATED_GANGS,
             Command::RecordPackages { .. } => crate::level::BUILDS_LEVEL,
+            Command::AddDirectoryWorkers { .. } => crate::level::EXISTING_LABS,
             Command::SetReader { .. } => RESUME_AND_GRANTS,
             Command::RecordExpiry { .. } => EXPIRY_EVENTS,
             Command::CancelInStates { .. } => CANCEL_BY_STATE,

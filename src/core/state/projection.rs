@@ -162,6 +162,7 @@ impl State {
             | Command::ChangeDatasets(_)
             | Command::ChangeLab(_)
             | Command::EndDataWait { .. }
+            | Command::AddDirectoryWorkers { .. }
             | Command::StopAsleep { .. }
             | Command::ChangeNotifications(_)
             | Command::RegisterWorker(_)

@@ -10,7 +10,9 @@ use std::{
 use serde::Deserialize;
 
 use crate::system::{env::SHELL_PATH, sys::error_text};
+use drigs_client::spec::directory_identity;
 use drigs_core::model::submit_context::{CONDA_PREFIX, VIRTUAL_ENV, Variables};
+use drigs_core::model::{Access, ShellVariables};
 
 /// A shell command that sources the activation scripts of conda packages and prints the resulting environment.
 const RUN_CONDA_HOOKS: &str = r#"for hook in "$CONDA_PREFIX"/etc/conda/activate.d/*.sh; do [ -r "$hook" ] && . "$hook" >&2; done; exec /usr/bin/env -0 -u SHLVL -u _"#;
@@ -19,6 +21,20 @@ const RUN_CONDA_HOOKS: &str = r#"for hook in "$CONDA_PREFIX"/etc/conda/activate.
 #[derive(Default, Deserialize)]
 struct CondaState {
     env_vars: Variables,
+}
+
+/// Does [`activate`], and adds the variables of the submitter's shell. Also returns a warning that is not for the job's output.
+pub fn activate_with_shell(env: &mut Variables) -> (Vec<String>, Option<String>) {
+    let Some(shell) = ShellVariables::of(env) else { return (activate(env), None) };
+    let inherited = env.clone();
+    let roots = [CONDA_PREFIX, VIRTUAL_ENV].into_iter().filter_map(|name| inherited.get(name));
+    let unusable = Vec::from_iter(roots.filter(|root| check_usable(Path::new(root)).is_err()));
+    let notices = activate(env);
+    let access = |path: &str| match unusable.iter().any(|root| Path::new(path).starts_with(root)) {
+        true => Access::None,
+        false => directory_identity::access(path),
+    };
+    (notices, shell.apply(env, &inherited, &access))
 }
 
 /// Activates the venv or conda environment that was recorded at submission, by updating the job's environment variables. Returns

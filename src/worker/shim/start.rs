@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::apptainer::{self, Invocation};
 use super::setup::{SetupError, datasets, helper::Helper, images, shell, volumes};
-use super::{activate::activate, gate::Waiter, script::Script};
+use super::{activate::activate_with_shell, gate::Waiter, script::Script};
 use crate::data::attempt_dir::{Ended, Exit, Launch, create_owned_dir};
 use crate::data::settings::apptainer::Image;
 use crate::data::settings::checkpoints::{self, Checkpoints};
@@ -498,11 +498,14 @@ fn become_job(
     mut notice_pipe: PipeWriter,
 ) -> ! {
     let mut notices = Vec::new();
-    let mut resolved = prepared.and_then(|provided| resolve(launch, provided, &mut notices));
+    // The output of a job that needs none of these paths must not change.
+    let mut left_out = None;
+    let mut resolved = prepared.and_then(|it| resolve(launch, it, &mut notices, &mut left_out));
     let is_session = stdio.is_terminal || !stdio.shows_notices;
     resolved.iter_mut().filter(|_| is_session).for_each(shell::wrap);
     // The text fits into `PIPE_BUF` bytes, so the write is atomic and does not block.
-    let warning = String::from_iter(notices.join("; ").chars().take(Job::MAX_WARNING_CHARS));
+    let warning = [&notices, left_out.as_slice()].concat().join("; ");
+    let warning = String::from_iter(warning.chars().take(Job::MAX_WARNING_CHARS));
     let _ = notice_pipe.write_all(warning.as_bytes());
     if let Some((waiter, resolved)) = waiter.zip(resolved.as_ref().ok()) {
         super::setup::pull_docker_image(resolved);
@@ -515,6 +518,7 @@ fn become_job(
     };
     // The output of a failed start is discarded, so the notices become part of the reason.
     notices.insert(0, error.message);
+    notices.extend(left_out);
     error.message = notices.join("; ");
     let _ = report.write_all(&serde_json::to_vec(&error).unwrap_or_default());
     sys::exit_now(127)
@@ -522,11 +526,12 @@ fn become_job(
 
 /// Does the setup that must run as the job's user, and returns the job's final command and environment. Enters the working
 /// directory, finds the checkpoint to restore, activates or builds its environment, writes a submitted script to a file, and
-/// puts Apptainer in front of the command.
+/// puts Apptainer in front of the command. `left_out` gets the warning about paths of the submitter's shell.
 fn resolve(
     launch: &Launch,
     Provided { image, helper }: Provided,
     notices: &mut Vec<String>,
+    left_out: &mut Option<String>,
 ) -> Result<Launch, StepError> {
     let mut resolved = launch.clone();
     let dir = enter_dir(launch, notices).map_err(|error| (Step::WorkingDir, error))?;
@@ -534,7 +539,9 @@ fn resolve(
     let restored = resolved.env.remove(checkpoints::NOTICES).unwrap_or_default();
     notices.extend(restored.lines().map(str::to_owned));
     resolved.env.extend(launch.checkpoints.iter().flat_map(|it| it.restore_with_notices(notices)));
-    notices.extend(activate(&mut resolved.env));
+    let (activation, warning) = activate_with_shell(&mut resolved.env);
+    notices.extend(activation);
+    *left_out = warning;
     crate::system::nccl::apply_user_file(&mut resolved.env);
     if let Some(setup) = &launch.setup {
         setup.build(&mut resolved, helper).map_err(setup_error)?;

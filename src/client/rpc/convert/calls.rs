@@ -22,6 +22,7 @@ use crate::api::{
 };
 use crate::rpc::proto;
 
+use drigs_core::model::submit_context::is_about_origin;
 use drigs_core::model::{
     BlobKind, EndReason, Explanation, IdempotencyKey, Isolation, JobId, JobSpec, Queue, StartBasis,
     TaskId, Usage, UsageBy, UserName, WaitReason,
@@ -198,7 +199,22 @@ convert!(
         user_is_meant: request.user_is_meant,
     })
 );
-message!(Submitted <=> Submitted { job_id, tasks, warnings, at });
+convert!(
+    Submitted,
+    proto::Submitted,
+    |Submitted { job_id, tasks, warnings, at }| proto::Submitted {
+        job_id: job_id.to_proto(),
+        tasks: *tasks,
+        warnings: warnings.clone(),
+        at: at.to_proto(),
+    },
+    |message, _| Ok(Submitted {
+        job_id: Wire::from_proto(message.job_id, "job_id")?,
+        tasks: message.tasks,
+        warnings: message.warnings.into_iter().filter(|it| !is_about_origin(it)).collect(),
+        at: Wire::from_proto(message.at, "at")?,
+    })
+);
 wrapper!(Vec<SubmitRequest> => SubmitBatchRequest.requests);
 wrapper!(Vec<Result<Submitted, ApiError>> => SubmitOutcomes.outcomes);
 convert!(

@@ -97,6 +97,7 @@ oneof!(Command <=> command::Kind {
     RemoveUser { user },
     SetReader { job, owner, reader, allow },
     EndDataWait { job },
+    AddDirectoryWorkers { job, workers },
     SetAsleep { job, tasks, asleep },
     StopAsleep { attempt },
 });

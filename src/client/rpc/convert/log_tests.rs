@@ -37,7 +37,7 @@ fn every_command_has_a_sample() {
     let mut kinds = named;
     kinds.sort_unstable();
     kinds.dedup();
-    assert_eq!(kinds.len(), 57, "a new command needs a sample, and a golden file");
+    assert_eq!(kinds.len(), 58, "a new command needs a sample, and a golden file");
 }
 
 /// Also brings every field of a job spec into the recorded logs of `tests/releases`.
@@ -121,6 +121,7 @@ fn name_of(command: &Command) -> &'static str {
         Command::SetReader { .. } => "set_reader",
         Command::RemoveUser { .. } => "remove_user",
         Command::EndDataWait { .. } => "end_data_wait",
+        Command::AddDirectoryWorkers { .. } => "add_directory_workers",
         Command::SetAsleep { .. } => "set_asleep",
         Command::StopAsleep { .. } => "stop_asleep",
         Command::DeleteQueue { .. } => "delete_queue",

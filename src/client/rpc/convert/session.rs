@@ -10,9 +10,9 @@ use crate::rpc::{
     session::{Hello, PathQuery, PathReport, Report, Welcome, WorkerMessage},
 };
 use drigs_core::model::{
-    AttemptId, AttemptReport, Bytes, Ending, ForeignProgram, Gpu, GpuHealth, GpuUsage, HostPaths,
-    HostStatus, MilliCpus, Millis, MissingPaths, Phase, Problem, Progress, Removal, Results,
-    TokenHash, UserName, VramGuard,
+    AttemptId, AttemptReport, Bytes, DirectoryMatch, Ending, ForeignProgram, Gpu, GpuHealth,
+    GpuUsage, HostPaths, HostStatus, MilliCpus, Millis, MissingPaths, Phase, Problem, Progress,
+    Removal, Results, TokenHash, UserName, VramGuard,
 };
 use drigs_core::state::RegisterWorker;
 
@@ -27,9 +27,10 @@ const MAX_REASON_BYTES: usize = 8192;
 
 wrapper!(WorkerMessage => WorkerMessage.kind);
 oneof!(WorkerMessage <=> worker_message::Kind { Hello(hello), Report(report), Paths(report) });
-message!(PathQuery <=> PathQuery in "check_paths." { id, user, paths });
+message!(PathQuery <=> PathQuery in "check_paths." { id, user, paths, directory_id });
 message!(HostPaths <=> HostPaths { directory, environments, dataset_paths, cached_datasets });
-message!(PathReport <=> PathReport { id, missing, has_account });
+message!(PathReport <=> PathReport { id, missing, directory, has_account });
+enumeration!(DirectoryMatch { Same, SameMachine, ReadOnly, Copy, Missing });
 message!(MissingPaths <=> MissingPaths { directory, environments, dataset_paths, cached_datasets });
 message!((AttemptId, String) <=> AttemptWarning { attempt, text });
 message!((UserName, String) <=> FullFor { user, reason });

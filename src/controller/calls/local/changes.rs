@@ -3,6 +3,7 @@
 use std::{collections::VecDeque, sync::Arc, time::SystemTime};
 
 use super::updates;
+use crate::workers::path_queries::Preference;
 use crate::{
     blobs::Storage,
     calls::replica::{Applied, Replica, invalid},
@@ -143,19 +144,28 @@ impl Changes {
             .chain(notify_warning)
             .chain(level_warning)
             .collect();
-        let answer = Submitted { job_id: None, tasks, warnings, at: None };
+        let mut answer = Submitted { job_id: None, tasks, warnings, at: None };
+        let send = |worker: WorkerId, message| self.sessions.send(worker, message);
+        let preference = self.sessions.paths.preferred(&self.replica.raft, &user, &mut spec, &send);
+        let Preference { preferred, fallback, warning } = Box::pin(preference).await;
+        answer.warnings.extend(warning);
         if dry_run {
             self.replica.raft.read(|state| state.check_job(&spec, &user))?;
             return Ok((answer, None));
         }
-        let send = |worker: WorkerId, message| self.sessions.send(worker, message);
-        let preferred = self.sessions.paths.preferred(&self.replica.raft, &user, &spec, &send);
-        let (preferred, fallback) = Box::pin(preferred).await;
         Ok((answer, Some(Box::new(SubmitJob { preferred, fallback, spec, user, key }))))
     }
 
     /// Refuses a job that the cluster's feature level is too low for. What clients add unasked is left out instead. Returns a warning.
     async fn fit_to_level(&self, spec: &mut JobSpec) -> Result<Option<String>, ApiError> {
+        if spec.env.contains_key(submit_context::DIRECTORY_ID) {
+            match self.replica.require_level(drigs_core::level::EXISTING_LABS).await {
+                Err(error) if error.reason == Some(ErrorReason::UpgradeNeeded) => {
+                    drop(spec.take_origin())
+                }
+                result => result?,
+            }
+        }
         match self.replica.require_level(spec_level(spec)).await {
             Err(error) if error.reason == Some(ErrorReason::UpgradeNeeded) => {}
             result => return result.map(|()| None),

@@ -1,5 +1,7 @@
 //! Runs jobs on workers that refuse them, through the planner, the workers' reports and the state machine.
 
+mod directories;
+
 use std::collections::BTreeMap;
 
 use super::{commands_for, warning_commands};

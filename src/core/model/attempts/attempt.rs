@@ -433,6 +433,9 @@ impl Ending {
     /// The start of the clause in which a worker says where it keeps the attempt's files.
     #[doc(hidden)]
     pub const FILES_REMAIN: &str = "the job's files remain on worker";
+    /// The start of the message with which a worker refuses an attempt, because the job's directory is not mounted or does not answer.
+    #[doc(hidden)]
+    pub const LACKS_DIRECTORY: &str = "the job's directory is unavailable";
 
     pub fn new(reason: EndReason, at: Timestamp) -> Self {
         Ending {
@@ -501,6 +504,13 @@ impl Ending {
     /// Whether the cluster caused the failure, which then does not count against the job's retry limit.
     pub fn is_clusters_fault(&self) -> bool {
         self.blameless || self.reason.is_clusters_fault()
+    }
+
+    /// Whether the message starts with [`Ending::LACKS_DIRECTORY`].
+    #[doc(hidden)]
+    pub fn lacks_directory(&self) -> bool {
+        self.reason == EndReason::NodeLost
+            && self.message.as_ref().is_some_and(|it| it.starts_with(Ending::LACKS_DIRECTORY))
     }
 
     /// Whether the attempt ran out of disk or memory, much of which others held. It may fit elsewhere or later, or grow without limit.

@@ -5,8 +5,8 @@ use crate::model::{
     submit_context::{CONDA_PREFIX, SUBMIT_DIR, VIRTUAL_ENV},
 };
 
-/// The directory and Python environments from which a job was submitted. The job can run without them, so it only prefers the
-/// workers that have them.
+/// The directory and Python environments from which a job was submitted. A job without
+/// [directory workers](crate::model::Job::directory_workers) prefers the workers that have these paths.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostPaths {
     /// `None` if the job names or brings its working directory.

@@ -142,6 +142,24 @@ impl Job {
     pub const DATA_WAIT: Millis = Millis::from_secs(60);
     /// The bytes per millisecond that a download is assumed to reach: 1 Gbit/s.
     const DOWNLOAD_RATE: u64 = 125_000;
+    /// The start of the warning about a job whose [directory's workers](Job::directory_workers) are all gone.
+    #[doc(hidden)]
+    pub const WAITS_FOR_DIRECTORY: &str = "the job's directory is only on";
+
+    /// Returns the workers that have the submitter's own directory, if the job may use no others.
+    #[doc(hidden)]
+    pub fn directory_workers(&self) -> Option<&IndexSet> {
+        let workers = self.fallback.as_ref().or(self.preferred.as_ref())?;
+        self.spec.needs_directory().then_some(workers)
+    }
+
+    /// Whether the job has [directory workers](Job::directory_workers), and `worker` is none of them.
+    #[doc(hidden)]
+    pub fn lacks_directory_on(&self, worker: crate::model::WorkerId) -> bool {
+        let has = |all: &IndexSet| u32::try_from(worker.0).is_ok_and(|it| all.contains(it));
+        self.directory_workers().is_some_and(|all| !has(all))
+    }
+
     /// Maximum length of a worker's text in [`Job::warning`], in characters. Changing it needs a new feature level.
     #[doc(hidden)]
     pub const MAX_WARNING_CHARS: usize = 1024;

@@ -2,6 +2,7 @@
 
 pub(super) mod batch;
 pub(super) mod condition;
+pub(super) mod directory;
 pub(super) mod files;
 pub(super) mod host_paths;
 pub(super) mod job;
@@ -11,6 +12,7 @@ pub mod path_pattern;
 pub(super) mod project;
 pub(super) mod readers;
 pub(super) mod remote;
+pub(super) mod shell_variables;
 pub(super) mod sleep;
 pub(super) mod spec;
 pub mod submit_context;

@@ -29,6 +29,15 @@ pub use self::script::STDIN_SCRIPT;
 /// The environment variables that hold paths on the submitter's machine: the Python environment and the script. The paths may not
 /// exist on the worker, so the worker checks them when the job starts, with the permissions of the job's user.
 pub const RESOLVED_AT_START: [&str; 3] = [VIRTUAL_ENV, CONDA_PREFIX, SCRIPT];
+/// Variable that holds the [`DirectoryId`](crate::model::DirectoryId) of the job's working directory, as JSON.
+#[doc(hidden)]
+pub const DIRECTORY_ID: &str = "DRIGS_DIRECTORY_ID";
+/// Variable by which the leader marks a job that has [directory workers](crate::model::Job::directory_workers).
+#[doc(hidden)]
+pub const NEEDS_DIRECTORY: &str = "DRIGS_NEEDS_DIRECTORY";
+/// Variable that holds the submitter's [`ShellVariables`](crate::model::ShellVariables), as JSON.
+#[doc(hidden)]
+pub const SHELL_VARIABLES: &str = "DRIGS_SHELL_VARIABLES";
 /// Placeholder shown instead of the value of a submitter's environment variable to callers who may not read it.
 pub const REDACTED: &str = "<redacted>";
 
@@ -89,11 +98,7 @@ pub enum Export {
 /// precedence.
 pub fn capture(env: &mut Variables, shell: &Variables, export: Export) {
     let mut context = Variables::new();
-    // Setting one of these variables explicitly chooses the interpreter.
-    let is_chosen = ["PATH", "VIRTUAL_ENV", "CONDA_PREFIX", VIRTUAL_ENV, CONDA_PREFIX]
-        .iter()
-        .any(|name| env.contains_key(*name));
-    if export != Export::None && !is_chosen {
+    if export != Export::None && !chooses_interpreter(env) {
         context.extend(active_environments(shell));
     }
     if export == Export::All {
@@ -105,6 +110,22 @@ pub fn capture(env: &mut Variables, shell: &Variables, export: Export) {
     }
     context.append(env);
     *env = context;
+}
+
+/// Whether a job's own variables choose its interpreter.
+#[doc(hidden)]
+pub fn chooses_interpreter(env: &Variables) -> bool {
+    ["PATH", "VIRTUAL_ENV", "CONDA_PREFIX", VIRTUAL_ENV, CONDA_PREFIX]
+        .iter()
+        .any(|name| env.contains_key(*name))
+}
+
+/// Whether a warning is that of a controller before [`EXISTING_LABS`](crate::level::EXISTING_LABS) about a variable that the client
+/// has added.
+#[doc(hidden)]
+pub fn is_about_origin(warning: &str) -> bool {
+    let name = warning.strip_prefix("your ").and_then(|it| it.split(' ').next());
+    name.is_some_and(|name| [DIRECTORY_ID, SHELL_VARIABLES].contains(&name))
 }
 
 /// Removes the job's variables that have the name of one of its secrets. `--export ALL` would otherwise store the submitter's
@@ -221,7 +242,8 @@ pub fn umask(env: &Variables) -> Option<u32> {
 
 /// Hides the values captured by `--export ALL`, for callers other than the job's owner and admins.
 pub fn redact(spec: &mut JobSpec) {
-    for (_, value) in spec.env.iter_mut().filter(|(name, _)| name.starts_with(CAPTURED_PREFIX)) {
+    let is_private = |name: &str| name.starts_with(CAPTURED_PREFIX) || name == SHELL_VARIABLES;
+    for (_, value) in spec.env.iter_mut().filter(|(name, _)| is_private(name)) {
         REDACTED.clone_into(value);
     }
 }
@@ -233,6 +255,7 @@ pub fn variable_names(spec: &JobSpec) -> Vec<&str> {
         .keys()
         .map(|name| name.strip_prefix(CAPTURED_PREFIX).unwrap_or(name))
         .filter(|name| ![SUBMIT_DIR, UMASK].contains(name) && !RESOLVED_AT_START.contains(name))
+        .filter(|name| ![DIRECTORY_ID, NEEDS_DIRECTORY, SHELL_VARIABLES].contains(name))
         .collect();
     names.sort_unstable();
     names.dedup();

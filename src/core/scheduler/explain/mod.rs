@@ -15,6 +15,7 @@ use crate::{
     scheduler::{
         Planner, View,
         avoidance::follows_preference,
+        directory::lost_warning,
         reason::active_reason,
         start_estimates::{Scenario, StartEstimates},
         subqueue::retry_times,
@@ -144,8 +145,11 @@ pub fn explain_with(
     }
     result.lines.extend(describe_refusals(id, job));
     result.lines.extend(job.findings.iter().flat_map(|it| &it.cuda_code).map(ToString::to_string));
-    if is_waiting && job.hold.is_none() && follows_preference(state, id, job, view.now) {
-        let what = match job.spec.project().datasets.is_empty() {
+    if let Some(warning) = lost_warning(state, id, job) {
+        result.lines.push(warning);
+    } else if is_waiting && job.hold.is_none() && follows_preference(state, id, job, view.now) {
+        let waits_for_data = job.fallback.is_some() || !job.spec.needs_directory();
+        let what = match job.spec.project().datasets.is_empty() || !waits_for_data {
             true => "directory and Python environment",
             false => "datasets",
         };

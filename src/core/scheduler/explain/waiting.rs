@@ -194,6 +194,11 @@ impl Waiting<'_> {
                 let what = if is_memory { "free memory" } else { "disk space" };
                 return Some(format!("{task} waits for {what}, and tries again {retry}{why}"));
             }
+            if last.as_ref().is_some_and(|it| it.lacks_directory()) {
+                return Some(format!(
+                    "{task} waits for its directory, and tries again {retry}{why}"
+                ));
+            }
             Some(format!("{task} failed{ended} and will be retried {retry}{why}"))
         };
         state.requeued_awake(self.id).filter_map(line).take(MAX_LISTED).collect()

@@ -6,11 +6,13 @@ use std::{
     sync::Arc,
 };
 
+use crate::level::EXISTING_LABS;
 use crate::level::NAMED_DEPENDENCIES;
 use crate::level::{
     FIRST_LEVEL, PER_USER_KEYS, PROTECTION_LEVEL, REQUEUE_DEPENDENCIES, REQUEUE_FILES,
     RETENTION_LEVEL, RULES, SHARED_CLUSTER_LEVEL, WORKER_TIMES,
 };
+use crate::model::submit_context::NEEDS_DIRECTORY;
 use crate::model::{
     Attempt, AttemptId, Collect as _, DEFAULT_FAILOVER, DependencyKind, EndReason, Ending,
     FirstFailure, GpuFaults, Hold, IdempotencyKey, IndexSet, Job, JobId, JobSpec, Millis,
@@ -32,6 +34,8 @@ impl State {
         let added_files = spec.take_added_files();
         let left_out = spec.project.as_mut().map(|it| std::mem::take(&mut it.left_out));
         let git = spec.take_git();
+        let has_origin = self.counters.feature_level >= EXISTING_LABS;
+        let origin = if has_origin { spec.take_origin() } else { Vec::new() };
         let whole = Digest::of(&(&spec, &user));
         let (own_key, digest) = match self.counters.feature_level >= PER_USER_KEYS {
             true => (key.scoped_to(&user), digest_without_begin(&spec, &user).unwrap_or(whole)),
@@ -57,6 +61,7 @@ impl State {
         self.put_key(own_key, id, digest);
         spec.time_limit = self.time_limit_in_queue(&spec);
         self.pin_versions(&mut spec, &user);
+        spec.env.extend(origin);
         if let Some(paths) = left_out.filter(|it| !it.is_empty()) {
             spec.project_mut().left_out = paths;
         }
@@ -179,12 +184,28 @@ impl State {
         // Ending a hold says nothing about the workers' paths.
         let preferred = job.preferred.clone().filter(|_| job.hold.is_some());
         let fallback = job.fallback.clone().filter(|_| job.hold.is_some());
-        self.put_job(
-            id,
-            Job { hold: None, refusals: None, findings: None, preferred, fallback, ..job.clone() },
-        );
+        let mut job =
+            Job { hold: None, refusals: None, findings: None, preferred, fallback, ..job.clone() };
+        if self.counters.feature_level >= EXISTING_LABS
+            && job.preferred.is_none()
+            && job.spec.needs_directory()
+        {
+            Arc::make_mut(&mut job.spec).env.remove(NEEDS_DIRECTORY);
+        }
+        self.put_job(id, job);
         self.forget_streaks(id);
         Ok(vec![Event::JobReleased(id)])
+    }
+
+    pub(super) fn add_directory_workers(&mut self, id: JobId, workers: &IndexSet) -> Outcome {
+        let mut job = self.unfinished_job(id)?.clone();
+        if job.spec.needs_directory()
+            && let Some(known) = job.fallback.as_mut().or(job.preferred.as_mut())
+        {
+            Arc::make_mut(known).extend(workers);
+            self.put_job(id, job);
+        }
+        Ok(Vec::new())
     }
 
     pub(super) fn set_priority(&mut self, id: JobId, priority: u32) -> Outcome {

@@ -143,6 +143,9 @@ impl State {
                 self.set_reader(job, owner, reader, allow)
             }
             Command::EndDataWait { job } => self.end_data_wait(job),
+            Command::AddDirectoryWorkers { job, workers } => {
+                self.add_directory_workers(job, &workers)
+            }
             Command::SetAsleep { job, tasks, asleep } => self.set_asleep(job, &tasks, asleep),
             Command::StopAsleep { attempt } => self.stop_asleep(attempt),
             Command::ChangeNotifications(change) => self.change_notifications(change),

@@ -2,7 +2,8 @@
 
 use super::vram::Demand;
 use crate::level::{
-    BLAME_LEVEL, EXACT_RESULTS_LEVEL, FAILURE_RESET, GANGS, OOM_CAUSES, RULES, WORKER_TIMES,
+    BLAME_LEVEL, EXACT_RESULTS_LEVEL, EXISTING_LABS, FAILURE_RESET, GANGS, OOM_CAUSES, RULES,
+    WORKER_TIMES,
 };
 use crate::model::{
     Attempt, Collect as _, EndReason, Ending, Millis, Part, Retry, RetryCause, StopReason, Task,
@@ -46,13 +47,15 @@ pub(super) fn next_retry(
         Some(StopReason::Preempted | StopReason::GangFailed) | None => {}
     }
     let is_crowded_out = level >= BLAME_LEVEL && ending.is_crowded_out();
-    if ending.lacks_room && !is_crowded_out {
+    let lacks_directory = level >= EXISTING_LABS && ending.lacks_directory();
+    if lacks_directory || (ending.lacks_room && !is_crowded_out) {
         let full =
             attempt.parts.iter().filter(is_worker_fault).map(|it| it.slice.worker).into_set();
         // The scheduler returns to an avoided worker only when no other is left. The task then waits before its next round.
         if full.is_subset(&task.avoid) {
             task.avoid = full;
-            return Some(now + backoff(task.attempts - 1, 10_000, 600_000));
+            let (first, max) = if lacks_directory { (2_000, 60_000) } else { (10_000, 600_000) };
+            return Some(now + backoff(task.attempts - 1, first, max));
         }
         task.avoid.extend(full);
         return Some(now);

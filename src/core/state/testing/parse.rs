@@ -262,6 +262,9 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
             Command::SetReader { job, owner, reader, allow: verb == "grant" }
         }
         "end-data-wait" => Command::EndDataWait { job: words.parse() },
+        "add-directory-workers" => {
+            Command::AddDirectoryWorkers { job: words.parse(), workers: words.parse() }
+        }
         verb @ ("sleep" | "wake") => {
             Command::SetAsleep { job: words.parse(), tasks: words.parse(), asleep: verb == "sleep" }
         }
@@ -383,6 +386,13 @@ fn job(words: &mut Words, state: &State) -> Command {
             "user" => user = UserName::from(words.next()),
             "gc" => gc_epoch = words.parse(),
             "data-on" => (preferred, fallback) = (words.parse(), Some(Default::default())),
+            "directory-on" => {
+                preferred = words.parse();
+                spec.env.insert(
+                    crate::model::submit_context::NEEDS_DIRECTORY.to_owned(),
+                    String::new(),
+                );
+            }
             "key" => key = words.next().to_owned(),
             word => job_option(&mut spec, word, words),
         }

@@ -13,8 +13,8 @@ pub use crate::system::env::is_inherited;
 use crate::system::env::{JOB_USER, LIBRARY_PATH, SERVICE_PORT, SERVICE_PREFIX, env_var, is_proxy};
 use crate::system::{account::Account, env::NONCE};
 use drigs_core::model::{
-    Collect as _, GpuUuid, Millis, TaskId,
-    submit_context::{self, RESOLVED_AT_START, SUBMIT_DIR},
+    Collect as _, GpuUuid, Millis, ShellVariables, TaskId,
+    submit_context::{self, RESOLVED_AT_START, SHELL_VARIABLES, SUBMIT_DIR},
 };
 
 /// By default, `torchrun` kills its ranks this long after a stop signal.
@@ -121,6 +121,11 @@ fn environment(
     env.extend(submit_context::explicit(&work.env));
     for name in RESOLVED_AT_START.into_iter().chain([SERVICE_PORT, SERVICE_PREFIX]) {
         env.extend(work.env.get(name).map(|value| env_var((name, value.clone()))));
+    }
+    // A rerun's variable or a sweep's parameter with such a name wins.
+    if let Some(shell) = ShellVariables::of(&work.env) {
+        let is_set = |name: &str| work.env.contains_key(name) || work.variables.contains_key(name);
+        env.insert(SHELL_VARIABLES.to_owned(), shell.without(&is_set).to_json());
     }
     env.extend(identity(work, nonce));
     env.extend(work.variables.clone());

@@ -2,6 +2,7 @@
 //! to the controllers.
 
 pub mod cleanup;
+mod directories;
 mod gangs;
 mod guards;
 mod peers;
@@ -21,6 +22,7 @@ use tokio::{task::unconstrained, time::Instant};
 use tracing::{error, info, warn};
 
 use self::cleanup::Cleaner;
+use self::directories::Directories;
 use self::peers::{Blocked, Peers, Reaction};
 use self::removals::{Removals, UserData};
 use self::shortages::Shortages;
@@ -65,6 +67,7 @@ use drigs_core::model::{
 pub struct Runner {
     pub attempts: Attempts,
     pub builder: LaunchBuilder,
+    pub directories: Directories,
     pub disk: Disk,
     pub events: Events,
     pub gpus: Gpus,
@@ -128,6 +131,7 @@ impl Runner {
             removals: Removals::start(UserData { dir: dir.clone(), chunks, has_private_accounts }),
             shortages: Shortages::default(),
             peers: Peers::default(),
+            directories: Directories::default(),
             results: LiveResults::default(),
             metrics: Recorder::start(dir, found),
             idle_guard: IdleGuard::default(),
@@ -560,13 +564,17 @@ impl Runner {
             let (low_disk, missing_room) =
                 (self.pressure.low_disk(it), self.pressure.missing_room(it));
             let removal = self.removals.admit(it);
+            let directory = self.directories.admit(&self.config, it);
             let is_undecided =
                 !starts::is_leased(it, &self.contact, self.supervisor.dir(), &self.boot_id)
                     || !self.peers.admit(it)
                     || self.gpus.is_checking(&it.slice.gpus)
+                    || directory != Ok(true)
                     || removal == Ok(false);
+            let blocker = blocker.or(directory.err());
             Conditions { blocker, is_undecided, low_disk, missing_room, refusal: removal.err() }
         });
+        self.directories.forget_refusals();
         self.perform(actions).await;
         time_limits::publish(&mut self.attempts, self.supervisor.dir());
     }
@@ -688,6 +696,8 @@ impl Runner {
                 self.attempts.add_warning(attempt, &text);
             }
         }
+        let warning = self.attempts.assignment(attempt).and_then(|it| self.directories.warning(it));
+        warning.iter().for_each(|text| self.attempts.add_warning(attempt, text));
         self.attempts.set_launch(&launch);
         self.metrics.insert(&launch);
         self.attempts.assignment(attempt).inspect(|it| self.metrics.check_launchers(it));

@@ -1,64 +1,101 @@
-//! Answers the leader's [`PathQuery`], with the rights of the job's user.
+//! Looks at a job's paths with the rights of the job's user, and answers the leader's [`PathQuery`].
 
 use std::{
+    collections::BTreeSet,
     path::Path,
-    sync::{Arc, LazyLock},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
-use tokio::{
-    sync::{Semaphore, mpsc},
-    time::timeout,
-};
+use parking_lot::Mutex;
+use tokio::{sync::mpsc, time::timeout};
 
 use super::user;
 use crate::agent::config::Config;
 use crate::data::{attempt_dir::DataDir, settings::setup::Entry};
 use crate::shim::activate::check_usable;
-use crate::system::account::{Accounts, RunAs};
+use crate::system::account::{Account, Accounts, RunAs};
 use crate::system::private_account::has_regular_account;
 use drigs_client::{
     rpc::session::{PathQuery, PathReport, WorkerMessage},
     spawn_blocking,
+    spec::directory_identity,
 };
-use drigs_core::model::{HostPaths, MissingPaths, UserName};
+use drigs_core::model::{DirectoryId, DirectoryMatch, HostPaths, MissingPaths};
 
-/// Limits the threads that a hung file system can block.
-static THREADS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(64)));
-/// Time after which an answer is of no use to the leader.
-const TIMEOUT: Duration = Duration::from_secs(5);
+/// The running lookups: each one's paths, start and a random number.
+static RUNNING: Mutex<BTreeSet<(String, Instant, u64)>> = Mutex::new(BTreeSet::new());
+/// Limits the threads that hung file systems can block.
+const MAX_RUNNING: usize = 1024;
+/// Time after which a lookup counts as hung. Further ones of the same paths then fail at once, until it returns.
+const TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Checks the paths in the background, and sends the answer to `leader`.
 pub fn answer(config: &Config, query: PathQuery, leader: mpsc::Sender<WorkerMessage>) {
-    let accounts = Accounts::new(config.name.clone(), config.run_as.clone());
+    let mut accounts = Accounts::new(config.name.clone(), config.run_as.clone());
     let data = DataDir::at(&config.data_dir);
     let uses_names = config.run_as == RunAs::SameName || config.run_as.is_per_user();
-    drigs_client::spawn(timeout(TIMEOUT, async move {
-        if query.paths == HostPaths::default() {
-            let find =
-                move || uses_names && has_regular_account(query.user.as_str()).unwrap_or(false);
-            let has_account = spawn_blocking(find).await.unwrap_or(false);
-            let report = PathReport { id: query.id, missing: None, has_account };
-            return drop(leader.send(WorkerMessage::Paths(report)).await);
+    drigs_client::spawn(timeout(2 * TIMEOUT, async move {
+        let PathQuery { id, user, paths, directory_id } = query;
+        let expected: Option<DirectoryId> =
+            directory_id.and_then(|it| serde_json::from_str(&it).ok());
+        let directory = expected.is_some().then_some(DirectoryMatch::Missing);
+        let mut report = PathReport { id, missing: None, directory, has_account: false };
+        if paths == HostPaths::default() && expected.is_none() {
+            let find = move || uses_names && has_regular_account(user.as_str()).unwrap_or(false);
+            report.has_account = spawn_blocking(find).await.unwrap_or(false);
+        } else if let Ok(account) = accounts.of(Some(&user)).await {
+            let names = paths.cached_datasets.clone();
+            let cached_datasets =
+                spawn_blocking(move || count_uncached(&data, &names)).await.unwrap_or(0);
+            let key = format!("{paths:?} {:?}", expected.as_ref().map(|it| &it.path));
+            let work = move || (missing(&paths), expected.as_ref().map(compare));
+            if let Some((missing, directory)) = look_up(account.as_ref(), key, work).await {
+                let missing = Some(MissingPaths { cached_datasets, ..missing });
+                report = PathReport { missing, directory, ..report };
+            }
         }
-        let names = query.paths.cached_datasets.clone();
-        let cached_datasets =
-            spawn_blocking(move || count_uncached(&data, &names)).await.unwrap_or(0);
-        let missing = check(accounts, &query.user, query.paths).await;
-        let missing = missing.map(|it| MissingPaths { cached_datasets, ..it });
-        let report = PathReport { id: query.id, missing, has_account: false };
         let _ = leader.send(WorkerMessage::Paths(report)).await;
     }));
 }
 
-async fn check(mut accounts: Accounts, name: &UserName, paths: HostPaths) -> Option<MissingPaths> {
-    let permit = THREADS.clone().try_acquire_owned().ok()?;
-    let account = accounts.of(Some(name)).await.ok()?;
+/// Runs `work`, which reads the paths that `key` stands for, as `account`. Returns `None` if their file system does not answer.
+pub async fn look_up<T: Send + 'static>(
+    account: Option<&Account>,
+    key: String,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    let lookup = Lookup::begin(key)?;
     let work = move || {
-        let _permit = permit;
-        Ok(missing(&paths))
+        let _lookup = lookup;
+        Ok(work())
     };
-    user::run(account.as_ref(), work).await.ok()
+    timeout(TIMEOUT, user::run(account, work)).await.ok()?.ok()
+}
+
+/// An entry of [`RUNNING`].
+struct Lookup((String, Instant, u64));
+
+impl Lookup {
+    fn begin(key: String) -> Option<Lookup> {
+        let mut running = RUNNING.lock();
+        let is_hung = running.iter().any(|it| it.0 == key && it.1.elapsed() >= TIMEOUT);
+        (!is_hung && running.len() < MAX_RUNNING).then(|| {
+            let entry = (key, Instant::now(), rand::random());
+            running.insert(entry.clone());
+            Lookup(entry)
+        })
+    }
+}
+
+impl Drop for Lookup {
+    fn drop(&mut self) {
+        RUNNING.lock().remove(&self.0);
+    }
+}
+
+fn compare(expected: &DirectoryId) -> DirectoryMatch {
+    directory_identity::read(&expected.path)
+        .map_or(DirectoryMatch::Missing, |it| expected.compare(&it))
 }
 
 fn count_uncached(data: &DataDir, names: &[String]) -> u32 {

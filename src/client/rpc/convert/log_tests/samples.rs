@@ -517,6 +517,10 @@ fn project_samples(
         ("change_datasets_delete", Command::ChangeDatasets(delete)),
         ("end_data_wait", Command::EndDataWait { job: JobId(12) }),
         (
+            "add_directory_workers",
+            Command::AddDirectoryWorkers { job: JobId(12), workers: "2-3".parse().unwrap() },
+        ),
+        (
             "set_asleep",
             Command::SetAsleep { job: JobId(12), tasks: "1-3".parse().unwrap(), asleep: true },
         ),
