@@ -7,7 +7,7 @@ from pathlib import Path
 
 from cluster import ClusterTest
 from drigs_testing import DRIGS, wait_for
-from fake_driver import Driver, card
+from fake_driver import LIBRARIES, Driver, card
 from project_helpers import on
 from test_accounts import PRIVATE_FILES
 
@@ -65,6 +65,25 @@ class Checks(DriverTest):
         driver.wait_for("Q", "modprobe nvidia_uvm")
         driver.install()
         self.use(driver, 1)
+
+    def test_a_removed_driver_quarantines_until_it_is_back(self):
+        """An unattended upgrade can remove the packages (NVIDIA/k8s-device-plugin#98), and the worker's own NVML stays loaded."""
+        driver = self.machine([card(), card()])
+        job = self.hold(driver)
+        for names in LIBRARIES, ["libcuda.so.1"]:
+            for name in names:
+                (driver.dir / name).unlink()
+            driver.wait_for("QQ", "install the NVIDIA driver again")
+            self.cluster.drigs("run", *on(driver.worker), "--", "true")
+            driver.install()
+            driver.wait_for("HH")
+        self.assertEqual(self.cluster.state(job), "RUNNING")
+        self.use(driver, 1)
+
+    def test_a_worker_that_never_found_cuda_stays_in_service(self):
+        driver = self.machine([card()], prepare=lambda it: (it.dir / "libcuda.so.1").unlink())
+        self.wait_for_problem(driver, "stays in service")
+        self.cluster.drigs("run", *on(driver.worker), "-G", 1, "--", "true")
 
     def test_the_check_loads_a_missing_module_as_root(self):
         """NixOS/nixpkgs#334180"""

@@ -67,7 +67,7 @@ impl Checks {
                 (check.index, check.driver_files, check.modes) = current;
                 check.request();
             }
-            check.collect();
+            self.probe.had_library |= check.collect();
             match check.verdict() {
                 same if same == before => {}
                 Verdict::Usable => info!(gpu = %gpu.uuid, "CUDA starts again"),
@@ -147,16 +147,20 @@ impl Check {
         self.running = Some(Running { answer, is_full, _task: AbortOnDropHandle::new(task) });
     }
 
-    fn collect(&mut self) {
-        let Some(running) = &mut self.running else { return };
-        let Ok(answer) = running.answer.try_recv() else { return };
+    /// Takes the answer of a finished probe. Returns whether that probe has loaded CUDA's library.
+    fn collect(&mut self) -> bool {
+        let Some(running) = &mut self.running else { return false };
+        let Ok(answer) = running.answer.try_recv() else { return false };
         let is_full = running.is_full;
+        let has_loaded = is_full && matches!(answer, Ok(()) | Err(Error::Code { .. }));
+        // Every probe looks for the library.
+        let is_back = answer.is_ok() && matches!(self.answer, Some(Err(Error::Removed(_))));
         // Neither matching versions nor an unclear answer show that an earlier fault is gone.
         let is_news = match judge(&answer, self.modes) {
             Verdict::Unknown(_) => !matches!(self.verdict(), Verdict::Unusable { .. }),
             Verdict::Usable | Verdict::Unusable { .. } => is_full || answer.is_err(),
         };
-        if is_news {
+        if is_news || is_back {
             self.answer = Some(answer);
         }
         self.running = None;
@@ -165,5 +169,6 @@ impl Check {
             Verdict::Unknown(_) => Some(Instant::now() + REPEAT_UNKNOWN),
             Verdict::Unusable { .. } => Some(Instant::now() + REPEAT_UNUSABLE),
         };
+        has_loaded
     }
 }

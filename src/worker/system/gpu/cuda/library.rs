@@ -24,10 +24,15 @@ pub struct Buffer {
 pub enum Error {
     #[error("{function} returned error {code}")]
     Code { function: String, code: u32 },
+    /// A library that this worker had is no longer found.
+    #[error("{0}")]
+    Removed(String),
     #[error("{0}")]
     Other(String),
 }
 
+pub const CUDA: &str = "libcuda.so.1";
+pub const NVML: &str = "libnvidia-ml.so.1";
 const PATTERN: u8 = 0x5A;
 
 macro_rules! call {
@@ -42,11 +47,24 @@ macro_rules! call {
     }};
 }
 
+/// Returns the loader's message if it finds no file for `library`. Calls none of the library's functions.
+pub fn absence(library: &Path) -> Option<String> {
+    // SAFETY: the driver's initializers have no preconditions.
+    match unsafe { Library::new(library) } {
+        // The driver's libraries are not made to be unloaded.
+        Ok(loaded) => {
+            std::mem::forget(loaded);
+            None
+        }
+        Err(error) => Some(error.to_string()).filter(|it| it.contains("No such file")),
+    }
+}
+
 impl Cuda {
     /// Loads `library`, or else the system's driver.
     pub fn open(library: Option<&Path>) -> Result<Cuda, Error> {
         // SAFETY: the library's initializers have no preconditions.
-        let library = unsafe { Library::new(library.unwrap_or(Path::new("libcuda.so.1"))) };
+        let library = unsafe { Library::new(library.unwrap_or(Path::new(CUDA))) };
         let cuda = Cuda(Box::leak(Box::new(library.map_err(|it| Error::Other(it.to_string()))?)));
         call!(cuda, cuInit(0 => c_uint)).map(|()| cuda)
     }

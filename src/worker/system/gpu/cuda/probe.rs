@@ -3,7 +3,7 @@
 use std::{
     env,
     io::{self, Write as _},
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::Stdio,
     time::Duration,
 };
@@ -15,7 +15,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::library::{Cuda, Error};
+use super::library::{CUDA, Cuda, Error, NVML, absence};
 use crate::system::account::{Account, switch_user};
 use crate::system::env::MPS;
 use crate::system::gpu::device_groups;
@@ -28,11 +28,13 @@ pub struct Probe {
     pub library: Option<PathBuf>,
     /// The account to switch to.
     pub account: Option<String>,
+    /// Whether an earlier probe has loaded CUDA's library.
+    pub had_library: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Depth {
-    /// Only asks NVML whether the driver's library and kernel module match, which is safe beside a running job.
+    /// Only checks that the driver's libraries exist and match the kernel module, which is safe beside a running job.
     Versions,
     /// Initializes CUDA, without a context on any GPU.
     Driver,
@@ -104,9 +106,14 @@ impl Probe {
     }
 
     fn answer(&self, depth: &Depth) -> Answer {
+        let library = self.library.as_deref();
+        // A worker that never found CUDA may have jobs that do. It did find NVML, with its own rights, or it would have no GPUs.
+        let had_library = self.had_library || absence(library.unwrap_or(Path::new(NVML))).is_some();
         self.switch_user()
             .map_err(|error| Error::Other(format!("cannot use a job's account: {error}")))?;
-        let library = self.library.as_deref();
+        if had_library && let Some(cause) = absence(library.unwrap_or(Path::new(CUDA))) {
+            return Err(Error::Removed(cause));
+        }
         match depth {
             Depth::Versions => {
                 let mut builder = Nvml::builder();
@@ -147,7 +154,7 @@ pub fn run_if_asked() {
 
 /// Whether the answer is an error of the driver's installation, and so applies to every GPU of the machine.
 pub fn concerns_all_gpus(answer: &Answer) -> bool {
-    matches!(answer, Err(Error::Code { code: 34 | 802 | 803, .. }))
+    matches!(answer, Err(Error::Code { code: 34 | 802 | 803, .. } | Error::Removed(_)))
 }
 
 /// Whether `cuInit` has failed, other than for lack of memory (2), another process's context (46) or a timeout (702, 909).
@@ -177,6 +184,12 @@ pub fn judge(answer: &Answer, modes: Modes) -> Verdict {
     let code = match error {
         Error::Code { function, .. } if function == NVML_INIT => Some(803),
         Error::Code { code, .. } => Some(*code),
+        Error::Removed(_) => {
+            return Verdict::Unusable {
+                cause: format!("CUDA cannot start: the driver was removed ({error})"),
+                remedy: "install the NVIDIA driver again",
+            };
+        }
         Error::Other(_) => None,
     };
     let (cause, remedy) = match (code, modes.compute) {
