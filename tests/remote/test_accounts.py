@@ -6,6 +6,7 @@ import sys
 
 from cluster import ClusterTest
 from drigs_testing import DRIGS
+from squashed_mount import squashed_mount
 
 PRIVATE_FILES = """
 mkdir {0}; mount -t tmpfs etc {0}; mkdir {0}/upper {0}/work
@@ -58,8 +59,31 @@ class Accounts(ClusterTest):
             self.restart(worker, deletion)
             self.assertEqual(self.job(worker, "ann", script), expected)
 
+    def test_an_account_has_a_substitute_until_its_home_exists(self):
+        """pam_mkhomedir acts only at a login (SSSD/sssd#5240). Root may be refused a home that exists (gravitational/teleport#10177)."""
+        accounts = "useradd -l -u 41000 -d /var/lib/eve eve; useradd -l -u 41001 -d /var/lib/nfs/group/bob bob"
+        worker = self.machine(f"{accounts}; mkdir /var/lib/nfs")
+        self.enterContext(squashed_mount(worker, "/var/lib/nfs"))
+        self.assertEqual(self.job(worker, "bob", "echo ~"), "/var/lib/nfs/group/bob")
+        script = "mkdir -p ~/.cache/models; stat -c '%n %a %U' ~"
+        warning, home = self.job(worker, "eve", script).splitlines()
+        self.assertEqual(home, "/var/lib/drigs-users/substitute-41000 700 eve")
+        self.assertIn("the home directory of eve does not exist", warning)
+        worker.shell("test ! -e /var/lib/eve; install -d -o eve /var/lib/eve")
+        self.assertEqual(self.job(worker, "eve", script), "/var/lib/eve 755 eve")
+
+    def test_a_dataset_that_root_cannot_reach_is_mounted_read_only(self):
+        """apptainer/singularity#1100"""
+        worker = self.machine("useradd -l -u 41000 -d / eve; mkdir /var/lib/nfs")
+        self.enterContext(squashed_mount(worker, "/var/lib/nfs"))
+        path, token = "/var/lib/nfs/group/images", self.cluster.token("eve")
+        self.cluster.drigs("dataset", "create", "images", "--worker-path", path, token=token)
+        options = "--chdir=/", "-l", f"worker={worker.name}", "--dataset", "images"
+        done = self.cluster.drigs("run", *options, "--", "sh", "-ec", f"ls {path}; grep -F ' {path} ' /proc/self/mountinfo", token=token)
+        self.assertEqual(done.stdout.split()[5][:3], "ro,")
+
     def test_no_two_users_share_an_account(self):
-        worker = self.machine("useradd -l -u 41000 eve; useradd -l -o -u 41000 alias; useradd -l -u 41001 drigs-bob")
+        worker = self.machine("useradd -l -u 41000 -d / eve; useradd -l -o -u 41000 alias; useradd -l -u 41001 drigs-bob")
         self.assertEqual(self.job(worker, "eve", "id -u"), "41000")
         users = ["root", "daemon", "nobody", "drigs", "drigs-controller", "controller", "sudo", "alias", "bob", "ann", "drigs-ann"]
         users += ["Ann", "../a b:c", "-o", "0", "zoë@example.org", "x" * 40, "x" * 41]
@@ -79,7 +103,7 @@ class Accounts(ClusterTest):
         self.assertEqual(self.job(worker, "ann", "id -u"), second)
 
     def test_a_read_only_etc_fails_only_the_jobs_of_new_users(self):
-        worker = self.machine("useradd -l -u 41000 eve; mount -o remount,bind,ro /etc")
+        worker = self.machine("useradd -l -u 41000 -d / eve; mount -o remount,bind,ro /etc")
         self.assertIn("ProtectSystem=yes", self.job(worker, "ann", "true", check=False))
         self.job(worker, "eve", "true")
         worker.shell("mount -o remount,bind,rw /etc")
@@ -95,7 +119,7 @@ class Accounts(ClusterTest):
         self.assertIn("warning: jobs that run as `drigs` can read /etc/drigs/token", self.doctor(worker))
 
     def test_the_doctor_tries_the_accounts_of_jobs(self):
-        worker = self.machine("useradd -l -u 41000 eve; install -D -m 640 -g drigs-controller /dev/null /etc/drigs/token")
+        worker = self.machine("useradd -l -u 41000 -d / eve; install -D -m 640 -g drigs-controller /dev/null /etc/drigs/token")
         self.assertRegex(self.doctor(worker), "^ok")
         worker.shell("usermod -aG drigs-controller eve")
         self.assertRegex(self.doctor(worker), "^warning: jobs that run as `eve` can read /etc/drigs/token; .*chmod 600")
@@ -105,7 +129,7 @@ class Accounts(ClusterTest):
         self.assertRegex(self.doctor(worker), "^ok")
 
     def test_the_doctor_reports_an_account_that_can_use_docker(self):
-        worker = self.machine("useradd -l -u 41000 eve; groupadd -f docker; mount -t tmpfs -o mode=755 run /run")
+        worker = self.machine("useradd -l -u 41000 -d / eve; groupadd -f docker; mount -t tmpfs -o mode=755 run /run")
         listen = "import socket, time; s = socket.socket(socket.AF_UNIX); s.bind('/run/docker.sock'); s.listen(); print(); time.sleep(3600)"
         self.cluster.spawn(*worker.prefix, sys.executable, "-uc", listen, stdout=subprocess.PIPE).stdout.readline()
         worker.shell("chgrp docker /run/docker.sock; chmod 660 /run/docker.sock; gpasswd -M '' docker")

@@ -11,13 +11,15 @@ use std::{
 use anyhow::{Context as _, ensure};
 use nix::unistd::{User, getgrouplist};
 use rustix::{
-    process::{Gid, Uid, geteuid},
+    process::{Gid, Uid, geteuid, getgroups},
     thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid},
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::private_account::{self, CONTROLLER};
+use super::substitute_home::{Homes, is_substitute};
+use super::sys;
 use drigs_client::spawn_blocking;
 use drigs_core::model::{UserName, WorkerName};
 
@@ -59,6 +61,7 @@ pub struct Accounts {
     worker: WorkerName,
     run_as: RunAs,
     cache: BTreeMap<String, (Instant, Account)>,
+    homes: Homes,
 }
 
 const PER_USER: &str = "per-user";
@@ -132,6 +135,14 @@ impl Account {
         .map(|(name, value)| (name.to_owned(), value.clone()))
     }
 
+    /// Returns a warning for the account's jobs if their home is a substitute.
+    pub(crate) fn home_notice(&self) -> Option<String> {
+        let Account { name, uid, home, .. } = self;
+        is_substitute(home, *uid).then(|| format!(
+            "the home directory of {name} does not exist on this worker, so HOME is `{home}`: log in there once, or mount the home"
+        ))
+    }
+
     fn is_controller(&self) -> io::Result<bool> {
         Ok(User::from_name(CONTROLLER)?.is_some_and(|it| it.uid.as_raw() == self.uid))
     }
@@ -139,7 +150,7 @@ impl Account {
 
 impl Accounts {
     pub fn new(worker: WorkerName, run_as: RunAs) -> Accounts {
-        Accounts { worker, run_as, cache: BTreeMap::new() }
+        Accounts { worker, run_as, cache: BTreeMap::new(), homes: Homes::default() }
     }
 
     /// Looks up the Unix account under which a job submitted by `user` runs. Returns `None` if jobs run as the worker's own user.
@@ -180,6 +191,11 @@ impl Accounts {
         let found =
             found.map_err(|_| lookup_failed(format!("timed out after {LOOKUP_TIMEOUT:?}")))?;
         let account = found.map_err(lookup_failed)??;
+        let Account { uid, gid, .. } = account;
+        if let Some(home) = self.homes.substitute(&account.name, (uid, gid), &account.home).await {
+            // It is not cached, so that the first job after a login gets the real home.
+            return Ok(Account { home, ..account });
+        }
         self.cache.insert(name.to_owned(), (Instant::now(), account.clone()));
         Ok(account)
     }
@@ -210,6 +226,22 @@ fn look_up(worker: &WorkerName, run_as: &RunAs, mut name: String) -> Result<Acco
 
 fn lookup_failed(reason: impl Display) -> Refusal {
     Refusal::NotNow(format!("cannot look up user accounts on this worker: {reason}"))
+}
+
+/// Runs `work` with the file access of `account`, and this process's other privileges, such as the right to mount. The process must
+/// have one thread. It loses its parent-death signal.
+pub(crate) fn with_file_access<T>(
+    account: Option<&Account>,
+    work: impl FnOnce() -> io::Result<T>,
+) -> io::Result<T> {
+    let Some(account) = account else { return work() };
+    let own_groups = getgroups()?;
+    set_thread_groups(&Vec::from_iter(account.groups.iter().copied().map(Gid::from_raw)))?;
+    let own_ids = sys::replace_file_ids((account.uid, account.gid));
+    let result = work();
+    sys::replace_file_ids(own_ids);
+    set_thread_groups(&own_groups)?;
+    result
 }
 
 /// Permanently gives this process the rights of `account`. It must have one thread, because the system calls apply to one.

@@ -19,6 +19,7 @@ pub mod programs;
 pub(crate) mod reachability;
 pub(crate) mod sockets;
 pub mod space;
+pub(crate) mod substitute_home;
 pub(crate) mod sys;
 pub(crate) mod token_bucket;
 pub(crate) mod tool;

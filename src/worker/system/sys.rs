@@ -177,6 +177,12 @@ pub(crate) fn share_mounts() -> io::Result<()> {
     mount(c"/", libc::MS_REC | libc::MS_SHARED)
 }
 
+/// Sets the uid and gid with which this thread accesses files, and returns the previous ones.
+pub(crate) fn replace_file_ids((uid, gid): (u32, u32)) -> (u32, u32) {
+    // SAFETY: both calls take any id, and change no memory.
+    unsafe { (libc::setfsuid(uid).cast_unsigned(), libc::setfsgid(gid).cast_unsigned()) }
+}
+
 /// Mounts `path` read-only onto itself. Call it only after [`unshare_mounts`].
 pub(crate) fn mount_read_only(path: &std::path::Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_encoded_bytes())?;

@@ -247,8 +247,12 @@ impl LaunchBuilder {
         {
             checkpoints.outside = Some(dir.to_string_lossy().into_owned());
         }
-        if let Some(staged) = staged.filter(|it| !it.checkpoint_notices.is_empty()) {
-            let text = staged.checkpoint_notices.join("\n").replace('\0', "");
+        let mut notices = staged.map(|it| it.checkpoint_notices.clone()).unwrap_or_default();
+        if container.is_none() && !work.env.contains_key("HOME") {
+            notices.extend(work.account.as_ref().and_then(Account::home_notice));
+        }
+        if !notices.is_empty() {
+            let text = notices.join("\n").replace('\0', "");
             launch.env.insert(checkpoints::NOTICES.to_owned(), text);
         }
         if container.is_none() && portion.is_some() {

@@ -22,8 +22,8 @@ pub struct Checkpoints {
 /// Names of the environment variables that tell a job which checkpoint and training step to resume from. They are set only if a
 /// checkpoint exists.
 pub const RESTORE: [&str; 2] = ["DRIGS_RESTORE_CHECKPOINT", "DRIGS_RESTORE_STEP"];
-/// Name of a variable in a launch's environment that holds messages about the restored snapshot, one per line. The shim prints
-/// them, and removes the variable.
+/// Name of a variable in a launch's environment that holds messages for the job, such as those about the restored snapshot, one per
+/// line. The shim prints them, and removes the variable.
 pub(crate) const NOTICES: &str = "DRIGS_CHECKPOINT_NOTICES";
 
 impl Checkpoints {

@@ -14,7 +14,7 @@ use crate::data::attempt_dir::{create_owned_dir, remove_tree};
 use crate::data::cache;
 use crate::data::datasets::{FILL_LOCK, reset, seal};
 use crate::data::settings::setup::{Entry, LocalDataset};
-use crate::system::account::Account;
+use crate::system::account::{Account, with_file_access};
 use crate::system::sys::{self, SingleThreaded, error_text};
 use crate::system::tree::{self, Next};
 use drigs_core::model::DatasetSource;
@@ -57,13 +57,16 @@ pub fn provide(
     // Permissions alone do not stop root, nor a `chmod` by the files' owner.
     let isolated = sys::unshare_mounts();
     for LocalDataset { dataset, path, entry, .. } in datasets {
-        match &isolated {
-            Ok(()) => sys::mount_read_only(path).map_err(|it| cannot("mount", path, &it))?,
+        let mounted = isolated.as_ref().map_err(error_text).and_then(|()| {
+            // Under NFS's root_squash, the job's user can reach paths that root cannot.
+            with_file_access(account, || sys::mount_read_only(path)).map_err(|it| error_text(&it))
+        });
+        match mounted {
+            Ok(()) => {}
             Err(_) if entry.is_some() && !rustix::process::geteuid().is_root() => {}
-            Err(error) => notice(&format!(
-                "only its permissions protect the dataset {}, because this worker cannot mount it read-only: {}",
-                dataset.id,
-                error_text(error)
+            Err(cause) => notice(&format!(
+                "only its permissions protect the dataset {}, because this worker cannot mount it read-only: {cause}",
+                dataset.id
             )),
         }
     }
