@@ -19,6 +19,25 @@ class Apptainer(ApptainerTest):
             job = self.submit(*on(worker), "-e", "B=job", "--ulimit", "nofile=777", *sh(script), '"$(id)"', image=image)
             self.assertEqual(self.output(job), [f'entry /app image job /home/drigs-job {user.pw_name} {user.pw_uid} 777 "$(id)"'])
 
+    def test_a_mounted_home_is_the_home(self):
+        home = self.shared / "home"
+        home.mkdir()
+        home.chmod(0o777)
+        shell, mounted = {"HOME": str(home)}, f"--volume={home}:/work"
+        for flags, expected in [
+            ([mounted], "/work"),
+            ([f"--volume={DAEMON.pw_dir}:/own"], "/own"),
+            ([f"{mounted}:ro"], "/home/drigs-job"),
+            ([mounted, "-e", "HOME=/tmp"], "/tmp"),
+        ]:
+            self.assertEqual(self.output(self.submit(*on(self.root), *flags, *sh("echo ~"), env=shell)), [expected])
+        image = f"--container-image={self.small}"
+        args = "slurm", "sbatch", "--wait", "--chdir=/", "-o", "/dev/null", "-w", self.root.name
+        self.cluster.drigs(*args, image, "--container-mount-home", "--wrap", "touch ~/job", env=shell)
+        self.cluster.drigs(*args, "--wrap", f"HOME={home} srun {image} --container-mount-home sh -c 'touch ~/step'")
+        self.cluster.drigs(*args, "--wrap", f"srun {image} --container-mounts={DAEMON.pw_dir}:/own sh -c 'test ~ = /own'")
+        self.assertLessEqual({"job", "step"}, {it.name for it in home.iterdir()})
+
     def test_values_are_not_evaluated(self):
         """The job's variables also must not act as Apptainer's flags (apptainer/singularity#5766)."""
         value = f"$(touch {self.shared}/evaluated) `id` \"a\" 'b' \\\n$HOME"

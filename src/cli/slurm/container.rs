@@ -4,7 +4,7 @@ use crate::Failure;
 use crate::slurm::context::variable;
 use crate::slurm::options::{Opt, Options};
 use drigs_client::api::step::StepContainer;
-use drigs_client::spec::{self, Draft};
+use drigs_client::spec::{self, Draft, container_home};
 use drigs_core::model::Container;
 
 /// Sets the job's image, mounts and working directory. Relative host paths count from `directory`. Returns warnings.
@@ -54,6 +54,10 @@ pub fn of_step(options: &Options, command: &[String]) -> Result<StepContainer, F
     translate(options, &std::env::current_dir()?.to_string_lossy(), &mut draft)?;
     let (image, volumes) = (draft.container.image.unwrap_or_default(), draft.container.volumes);
     let names = options.text(Opt::ContainerEnv).into_iter().flat_map(|list| list.split(','));
+    // The worker knows only the home of the job's account.
+    let has_home =
+        variable("HOME").is_some_and(|it| container_home::mounted(&volumes, &it) == Some(it));
+    let names = names.chain(has_home.then_some("HOME"));
     Ok(StepContainer {
         container: Container { image, volumes, ..Container::default() },
         command: command.to_vec(),

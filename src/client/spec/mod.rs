@@ -5,6 +5,7 @@
 
 mod builder;
 mod constraints;
+pub mod container_home;
 pub mod dependency_file;
 #[cfg(target_os = "linux")]
 #[doc(hidden)]

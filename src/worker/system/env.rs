@@ -65,8 +65,7 @@ const CLIENT_VARIABLES: [&str; 28] = [
 /// Prefixes of environment variables that refer to software on the submitter's machine, and so are not copied into containers.
 const HOST_SOFTWARE: [&str; 7] =
     ["BASH_", "CONDA_", "CUDA_HOME", "CUDA_PATH", "PYTHONHOME", "PYTHONPATH", "VIRTUAL_ENV"];
-/// `HOME` in a container. The image has no account, and so no home directory, for the job's uid.
-pub const CONTAINER_HOME: &str = "/home/drigs-job";
+pub const CONTAINER_HOME: &str = drigs_client::spec::container_home::TEMPORARY;
 /// The cache directory in a container. It is outside `HOME`, which is temporary, so that downloaded models go to the user's cache on
 /// the worker.
 pub const CONTAINER_CACHE: &str = "/tmp/.cache";

@@ -3,14 +3,18 @@
 use std::{env, fs, os::unix::fs::PermissionsExt as _};
 
 use crate::context::connect::Config;
-use drigs_client::spec::{Draft, InputError, Span};
+use drigs_client::spec::{Draft, InputError, Span, container_home};
 use drigs_core::model::submit_context::{self, Export, STDIN_SCRIPT, Variables};
 use drigs_core::model::{Collect as _, JobSpec};
 
 /// Copies the submitter's umask, and the environment variables that `--export` selects, into the job. Skips variables that are
-/// not UTF-8.
+/// not UTF-8. A container that mounts the submitter's home gets it as `HOME`.
 pub fn capture(mut draft: Draft) -> Draft {
     submit_context::capture(&mut draft.env, &shell(), draft.export.unwrap_or_default());
+    let home = env::var("HOME").unwrap_or_default();
+    if let Some(home) = container_home::mounted(&draft.container.volumes, &home) {
+        draft.env.entry(String::from("HOME")).or_insert(home);
+    }
     if let Some(umask) = umask() {
         draft.env.entry(submit_context::UMASK.to_owned()).or_insert(umask);
     }

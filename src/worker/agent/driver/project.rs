@@ -42,7 +42,7 @@ pub fn plan(
     chosen.retain(|_, value| !value.contains(TMPDIR_PREFIX));
     let defaults = |dir: &Path| compile_caches::defaults(dir, assignment.nodes, &chosen);
     let mut targets = spec.container.iter().flat_map(|it| it.volumes.values());
-    let has_own_home = spec.env.contains_key("HOME")
+    let has_own_home = work.env.contains_key("HOME")
         || targets.any(|it| Path::new(it.split(':').next().unwrap_or_default()) == CONTAINER_HOME);
     let compiled =
         assignment.user.as_ref().filter(|_| !(in_container && has_own_home)).map(|user| {

@@ -25,7 +25,7 @@ use crate::system::account::{Account, Accounts, Refusal, RunAs};
 use crate::system::cgroup::reserved_memory;
 use crate::system::env::{INTERACTIVE, SERVICE_PORT, SERVICE_PREFIX};
 use crate::system::{self, machine, nccl};
-use drigs_client::api::services::path_prefix;
+use drigs_client::{api::services::path_prefix, spec::container_home};
 use drigs_core::model::{
     Assignment, Backend, Bytes, Capabilities, CudaVersion, DatasetSource, EndReason, Ending, Files,
     LostAfter, Millis, UserName,
@@ -177,6 +177,13 @@ impl LaunchBuilder {
         let container = spec.container.as_deref().filter(|_| spec.uses_container());
         let docker = container.filter(|it| !it.is_path()).and_then(|_| self.docker.current());
         let in_apptainer = container.is_some() && docker.is_none();
+        if let Some(container) = container {
+            let home = work.account.as_ref().map(|it| it.home.clone());
+            let home = home.or_else(|| std::env::var("HOME").ok()).unwrap_or_default();
+            if let Some(home) = container_home::mounted(&container.volumes, &home) {
+                work.env.entry(String::from("HOME")).or_insert(home);
+            }
+        }
         let (dirs, mut setup) =
             driver::project::plan(&self.dir, assignment, &owners, in_apptainer, &mut work);
         let portion = work.gang.as_ref().map(gang::Gang::portion);

@@ -9,6 +9,7 @@ use crate::data::attempt_dir::Launch;
 use crate::data::settings::apptainer::{EXEC, Image, ImageConfig, Instance, Settings};
 use crate::system::env::{CONTAINER_CACHE, CONTAINER_HOME, NONCE, env_var};
 use crate::system::sys::error_text;
+use drigs_client::spec::container_home;
 use drigs_core::model::{Bytes, Container, Sort as _, submit_context::Variables};
 
 /// Variables that Apptainer's shell interpreter drops, or takes as instructions.
@@ -96,6 +97,11 @@ impl Invocation {
 
         let mut volumes = Vec::from_iter(instance.container.volumes.clone());
         let targets = Vec::from_iter(instance.container.volumes.values().map(|it| split(it).0));
+        // A job's own `HOME` is already the path in the container, but a step has the host's.
+        let host_home = launch.env.get("HOME").filter(|_| instance.step_variables.is_some());
+        let home =
+            host_home.and_then(|it| container_home::mounted(&instance.container.volumes, it));
+        defaults.extend(home.map(|it| env_var(("HOME", it))));
         if !launch.env.contains_key("HOME") && !targets.contains(&Path::new(CONTAINER_HOME)) {
             defaults.extend([env_var(("XDG_CACHE_HOME", CONTAINER_CACHE.to_owned()))]);
             let is_free = !targets.iter().any(|it| Path::new(CONTAINER_CACHE).starts_with(it));
