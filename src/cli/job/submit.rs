@@ -186,7 +186,11 @@ impl Prepared {
             Platform::Laptop => (laptop::finish(draft, env)?, Some(Laptop::current(directory))),
         };
         let upload = upload.map(|it| it.checked_against(&spec, platform));
-        Ok(Prepared { upload, spec, laptop, chose_optional_artifacts: true })
+        let mut prepared = Prepared { upload, spec, laptop, chose_optional_artifacts: true };
+        if launchers::divides_threads(&prepared.spec, &|path| prepared.read_script(path)) {
+            launchers::mark(&mut prepared.spec);
+        }
+        Ok(prepared)
     }
 
     pub fn has_files(&self) -> bool {
@@ -216,13 +220,17 @@ impl Prepared {
 
     /// Returns a warning about a launcher in a script that the command runs, which the controller does not read.
     fn launcher_warning(&self) -> Option<String> {
-        launchers::script_warning(&self.spec, &|path| match self.upload {
+        launchers::script_warning(&self.spec, &|path| self.read_script(path))
+    }
+
+    fn read_script(&self, path: &std::path::Path) -> Option<String> {
+        match self.upload {
             Some(_) if path.is_relative() => {
                 let path = path.strip_prefix(".").unwrap_or(path);
                 String::from_utf8(self.read_uploaded(path, launchers::MAX_FILE_BYTES).ok()??).ok()
             }
             Some(_) | None => launchers::read_shared(&self.spec, path),
-        })
+        }
     }
 
     /// Uploads the job's files and submits the job. The `build` callback creates the submit request from the job spec.

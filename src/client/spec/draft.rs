@@ -2,11 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::spec::{Draft, InputError, Span, builder::Merge, fields::FIELDS, files, remote};
+use crate::spec::{
+    Draft, InputError, Span, builder::Merge, fields::FIELDS, files, launchers, remote,
+};
 use drigs_core::model::{
     Array, Backend, Environment, Files, GitState, IndexSet, JobSpec, Launcher, Layout, Service,
     Timestamp,
-    submit_context::{self, SUBMIT_DIR},
+    submit_context::{self, DEFAULT_CPUS, SUBMIT_DIR},
 };
 
 /// The context for resolving relative times and paths in a submission.
@@ -24,6 +26,9 @@ impl Draft {
     pub fn over(self, mut base: Draft) -> Draft {
         if self.command.is_some() {
             base.args = None;
+        }
+        if self.cpus.is_some() {
+            base.env.remove(DEFAULT_CPUS);
         }
         self.merge(base)
     }
@@ -52,6 +57,7 @@ impl Draft {
         if self.remote.service.is_none() {
             self.remote.service = self.remote.model.as_deref().map(Service::name_for_model);
         }
+        let names_cpus = self.cpus.is_some();
         for field in FIELDS.iter() {
             let Some(apply) = &field.apply else { continue };
             apply(&mut self, &mut spec);
@@ -91,6 +97,14 @@ impl Draft {
         if let Some(slurm) = &self.slurm {
             let variables = slurm.variables(&spec, spec.env.get(SUBMIT_DIR));
             spec.env = Merge::merge(spec.env, variables);
+        }
+        if spec.request.gpus.count == 0 || self.slurm.is_some() {
+            spec.env.remove(DEFAULT_CPUS);
+        } else if !names_cpus {
+            spec.env.entry(DEFAULT_CPUS.to_owned()).or_insert_with(|| String::from("1"));
+        }
+        if launchers::divides_threads(&spec, &|_| None) {
+            launchers::mark(&mut spec);
         }
         spec.depend_on_inputs();
         submit_context::remove_secret_values(&mut spec);

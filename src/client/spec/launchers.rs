@@ -1,12 +1,15 @@
 //! Warns about a job whose command starts a launcher, such as `torchrun`, in a way that would train more than once or hang.
 //!
-//! The launcher is recognized by its name, which is a guess. So the result is only ever a warning, and never changes the job.
+//! The launcher is recognized by its name, which is a guess. So it never changes the job's command or request: the result is a
+//! warning, or a lower default for its threads.
 
 use std::{cell::Cell, fs, path::Path};
 
 use super::entrypoint::shell_entrypoint;
 use super::shell::{Commands, SHELLS};
-use drigs_core::model::submit_context::{script::ScriptCommand, variable_names};
+use drigs_core::model::submit_context::{
+    DEFAULT_CPUS, WITH_LAUNCHER, script::ScriptCommand, variable_names,
+};
 use drigs_core::model::{Backend, JobSpec, Launcher, Layout};
 
 /// Maximum number of script files that are read for one job.
@@ -50,16 +53,32 @@ pub fn running_warning(spec: &JobSpec, nodes: u32, connected: u32) -> Option<Str
     (shape.has_several_nodes && connected == 1).then(|| shape.unconnected(name))
 }
 
+/// Whether a job that named no CPUs starts a launcher, whose ranks should divide the job's threads. `read` is as for
+/// [`script_warning`].
+pub fn divides_threads(spec: &JobSpec, read: &dyn Fn(&Path) -> Option<String>) -> bool {
+    let finder = Finder { read, files_left: Cell::new(MAX_FILES) };
+    spec.env.contains_key(DEFAULT_CPUS) && !finder.calls(&commands(spec)).is_empty()
+}
+
+/// Tells the job's workers that [`divides_threads`] is true.
+pub fn mark(spec: &mut JobSpec) {
+    spec.env.insert(DEFAULT_CPUS.to_owned(), WITH_LAUNCHER.to_owned());
+}
+
+fn commands(spec: &JobSpec) -> Commands {
+    match shell_entrypoint(&spec.command) {
+        Some((script, _)) => Commands::parse(script),
+        None => Commands::of_words(&spec.command),
+    }
+}
+
 fn find_mistake(spec: &JobSpec, read: &dyn Fn(&Path) -> Option<String>) -> Option<String> {
     let shape = Shape::of(spec);
     if !shape.has_several_nodes && !shape.repeats_on_a_node {
         return None;
     }
     let finder = Finder { read, files_left: Cell::new(MAX_FILES) };
-    let commands = match shell_entrypoint(&spec.command) {
-        Some((script, _)) => Commands::parse(script),
-        None => Commands::of_words(&spec.command),
-    };
+    let commands = commands(spec);
     let calls = match spec.batch().steps {
         Some(_) => finder.calls_in_steps(&commands),
         None => finder.calls(&commands),

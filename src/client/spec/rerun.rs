@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 
 use crate::spec::{Draft, InputError, Span, read_file, to_job_file};
 use drigs_core::model::submit_context::{
-    SCRIPT, SUBMIT_DIR,
+    DEFAULT_CPUS, SCRIPT, SUBMIT_DIR,
     script::{self, ScriptCommand},
 };
 use drigs_core::model::{
-    Backend, BlobHash, Collect as _, IdempotencyKey, IndexSet, JobId, JobSpec, Launcher,
+    Backend, BlobHash, Collect as _, IdempotencyKey, IndexSet, JobId, JobSpec, Launcher, Request,
 };
 
 /// A job to repeat: all of it, or one task.
@@ -125,6 +125,7 @@ impl Rerun<'_> {
         }
         if changes.command.is_some() {
             base.env.remove(SCRIPT);
+            base.env.remove(DEFAULT_CPUS);
         }
         if has_new_files {
             (base.remote.files, base.remote.file_times) = (None, None);
@@ -212,6 +213,11 @@ fn forget_derived(base: &mut Draft, original: &JobSpec) {
     base.backend.take_if(|it| {
         *it == Backend::Native && original.container.is_none() && original.distribution.is_none()
     });
+    // Only a GPU job records whether its one CPU was named.
+    let is_unnamed = original.env.contains_key(DEFAULT_CPUS) || original.request.gpus.count == 0;
+    if base.cpus.take_if(|it| is_unnamed && *it == Request::default().cpus).is_none() {
+        base.env.remove(DEFAULT_CPUS);
+    }
     // The job file spells out "no checkpoints", which would discard a new checkpoint flag.
     if original.checkpoint.is_none() {
         base.checkpoint = Default::default();
@@ -251,6 +257,9 @@ mod tests {
             ("-G 2 --ranks 8", None, "-G 4", "-G 4 --ranks 8"),
             ("-G 2", None, "--ranks 2", "-G 2 --ranks 2"),
             ("-G 2", None, "--gpus-per-node 4", "--gpus-per-node 4"),
+            ("-G 2", None, "-c 1", "-G 2 -c 1"),
+            ("-G 2 -c 1", None, "-G 4", "-G 4 -c 1"),
+            ("", None, "-G 1", "-G 1"),
             ("", None, "--container a", "--container a"),
             ("", None, "--checkpoint-dir /c", "--checkpoint-dir /c"),
             ("-a 0-9%2", Some(4), "", "-a 4%2"),

@@ -123,6 +123,7 @@ fn scripts() {
         "#!/bin/bash\n#DRIGS -G 2 -t 1h\n#DRIGS --mem 4G -e HF_HOME\n\necho hi\n#DRIGS -c 9\n",
         expect![[r##"
             command = ["/bin/bash","-c","#!/bin/bash\n#DRIGS -G 2 -t 1h\n#DRIGS --mem 4G -e HF_HOME\n\necho hi\n#DRIGS -c 9\n","job.sh","a b","--lr=1"]
+            env.DRIGS_DEFAULT_CPUS = "1"
             env.HF_HOME = "/data/hf"
             name = "job.sh"
             request.gpus.count = 2
@@ -281,6 +282,7 @@ fn flags_override_directives() {
         command = ["/bin/sh","-c","#!/bin/sh\n#DRIGS -G 1 -t 1h -e A=1 -e B=1\nls","job.sh"]
         env.A = "2"
         env.B = "1"
+        env.DRIGS_DEFAULT_CPUS = "1"
         name = "job.sh"
         request.gpus.count = 1
         time_limit = "7200s"
@@ -306,17 +308,19 @@ fn a_byte_order_mark_is_ignored() {
     file(
         "\u{feff}name: x\nresources: {gpus: 2}\nexecution: {entrypoint: ls}",
         expect![[r#"
-        command = ["ls"]
-        name = "x"
-        request.gpus.count = 2
-    "#]],
+            command = ["ls"]
+            env.DRIGS_DEFAULT_CPUS = "1"
+            name = "x"
+            request.gpus.count = 2
+        "#]],
     );
     script(
         "\u{feff}#!/bin/bash\n#DRIGS -G 2\ntrue",
         expect![[r##"
-        command = ["/bin/bash","-c","#!/bin/bash\n#DRIGS -G 2\ntrue","job.sh","a b","--lr=1"]
-        name = "job.sh"
-        request.gpus.count = 2
-    "##]],
+            command = ["/bin/bash","-c","#!/bin/bash\n#DRIGS -G 2\ntrue","job.sh","a b","--lr=1"]
+            env.DRIGS_DEFAULT_CPUS = "1"
+            name = "job.sh"
+            request.gpus.count = 2
+        "##]],
     );
 }

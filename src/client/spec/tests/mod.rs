@@ -162,78 +162,87 @@ fn flags_for_resources() {
     flags(
         "-G 2 --gpu-mem 24G",
         expect![[r#"
-        name = "true"
-        request.gpus.count = 2
-        request.gpus.memory = 25769803776
-    "#]],
+            env.DRIGS_DEFAULT_CPUS = "1"
+            name = "true"
+            request.gpus.count = 2
+            request.gpus.memory = 25769803776
+        "#]],
     );
     flags(
         "-G a100:2",
         expect![[r#"
-        name = "true"
-        request.gpus.count = 2
-        request.gpus.model = "a100"
-    "#]],
+            env.DRIGS_DEFAULT_CPUS = "1"
+            name = "true"
+            request.gpus.count = 2
+            request.gpus.model = "a100"
+        "#]],
     );
     flags(
         "-G A100:80GB:2 --gpu-sharing",
         expect![[r#"
-        name = "true"
-        request.gpus.count = 2
-        request.gpus.memory = 85899345920
-        request.gpus.model = "A100"
-        request.gpus.sharing = true
-    "#]],
+            env.DRIGS_DEFAULT_CPUS = "1"
+            name = "true"
+            request.gpus.count = 2
+            request.gpus.memory = 85899345920
+            request.gpus.model = "A100"
+            request.gpus.sharing = true
+        "#]],
     );
     flags(
         "-G 4090:2",
         expect![[r#"
-        name = "true"
-        request.gpus.count = 2
-        request.gpus.model = "4090"
-    "#]],
+            env.DRIGS_DEFAULT_CPUS = "1"
+            name = "true"
+            request.gpus.count = 2
+            request.gpus.model = "4090"
+        "#]],
     );
     flags(
         "-G A100",
         expect![[r#"
-        name = "true"
-        request.gpus.count = 1
-        request.gpus.model = "A100"
-    "#]],
+            env.DRIGS_DEFAULT_CPUS = "1"
+            name = "true"
+            request.gpus.count = 1
+            request.gpus.model = "A100"
+        "#]],
     );
     flags(
         "--gpu-mem 16GB --min-compute-capability 8.0",
         expect![[r#"
-        name = "true"
-        request.gpus.count = 1
-        request.gpus.memory = 17179869184
-        request.gpus.min_compute_capability = "8.0"
-    "#]],
+            env.DRIGS_DEFAULT_CPUS = "1"
+            name = "true"
+            request.gpus.count = 1
+            request.gpus.memory = 17179869184
+            request.gpus.min_compute_capability = "8.0"
+        "#]],
     );
     flags(
         "-N 2 -G 8",
         expect![[r#"
-        layout = {"nodes":2}
-        name = "true"
-        request.gpus.count = 4
-    "#]],
+            env.DRIGS_DEFAULT_CPUS = "1"
+            layout = {"nodes":2}
+            name = "true"
+            request.gpus.count = 4
+        "#]],
     );
     flags(
         "-N 2 --gpus-per-node h100:4",
         expect![[r#"
-        layout = {"nodes":2}
-        name = "true"
-        request.gpus.count = 4
-        request.gpus.model = "h100"
-    "#]],
+            env.DRIGS_DEFAULT_CPUS = "1"
+            layout = {"nodes":2}
+            name = "true"
+            request.gpus.count = 4
+            request.gpus.model = "h100"
+        "#]],
     );
     flags(
         "-N any -G 8",
         expect![[r#"
-        layout = "anywhere"
-        name = "true"
-        request.gpus.count = 8
-    "#]],
+            env.DRIGS_DEFAULT_CPUS = "1"
+            layout = "anywhere"
+            name = "true"
+            request.gpus.count = 8
+        "#]],
     );
     flags(
         "-N 1",
@@ -582,6 +591,7 @@ checkpoint:
             backend = "docker"
             command = ["python","train.py"]
             container = {"image":"cuda","volumes":{}}
+            env.DRIGS_DEFAULT_CPUS = "1"
             name = "bert"
             request.gpus.count = 1
             request.gpus.memory = 17179869184
@@ -622,6 +632,7 @@ lost_after: keep
             begin = "2026-02-01T00:00:00.000Z"
             command = ["./run"]
             dependencies = [{"job":12,"kind":"afterok"},{"job":13,"kind":"afterany"}]
+            env.DRIGS_DEFAULT_CPUS = "1"
             held = true
             labels.zone = "a"
             layout = {"nodes":2}
@@ -653,6 +664,7 @@ lost_after: keep
         "execution: {entrypoint: ls}\non_disconnect: stop\ngpu: T4\ngpu_sharing: false",
         expect![[r#"
             command = ["ls"]
+            env.DRIGS_DEFAULT_CPUS = "1"
             lost_after = {"after":"20s"}
             name = "ls"
             request.gpus.count = 1
@@ -666,11 +678,12 @@ fn distributed_jobs() {
     flags(
         "-N 2 -G 4 --backend distributed",
         expect![[r#"
-        backend = "distributed"
-        layout = {"nodes":2}
-        name = "true"
-        request.gpus.count = 2
-    "#]],
+            backend = "distributed"
+            env.DRIGS_DEFAULT_CPUS = "1"
+            layout = {"nodes":2}
+            name = "true"
+            request.gpus.count = 2
+        "#]],
     );
     flags(
         "-N 2 --ranks 4 --launcher torchrun --stall-after 10m",
@@ -684,12 +697,13 @@ fn distributed_jobs() {
     flags(
         "-G 2 --backend distributed --container cuda",
         expect![[r#"
-        backend = "distributed"
-        container = {"image":"cuda","volumes":{}}
-        distribution = {"launcher":"torchrun","master_addr":null,"master_port":null,"mode":"ddp","world_size":2}
-        name = "true"
-        request.gpus.count = 2
-    "#]],
+            backend = "distributed"
+            container = {"image":"cuda","volumes":{}}
+            distribution = {"launcher":"torchrun","master_addr":null,"master_port":null,"mode":"ddp","world_size":2}
+            env.DRIGS_DEFAULT_CPUS = "1"
+            name = "true"
+            request.gpus.count = 2
+        "#]],
     );
     flags(
         "-G 2 --backend distributed --container cuda --launcher drigs",

@@ -26,6 +26,10 @@ pub const CONDA_PREFIX: &str = "DRIGS_CONDA_PREFIX";
 /// has the path `-`.
 pub const SCRIPT: &str = "DRIGS_SCRIPT";
 pub use self::script::STDIN_SCRIPT;
+/// Variable that marks a GPU job whose submitter named no CPUs, which its request cannot tell from one CPU.
+pub const DEFAULT_CPUS: &str = "DRIGS_DEFAULT_CPUS";
+/// The value of [`DEFAULT_CPUS`] if the job's command starts its own ranks, as with `torchrun`.
+pub const WITH_LAUNCHER: &str = "launcher";
 /// The environment variables that hold paths on the submitter's machine: the Python environment and the script. The paths may not
 /// exist on the worker, so the worker checks them when the job starts, with the permissions of the job's user.
 pub const RESOLVED_AT_START: [&str; 3] = [VIRTUAL_ENV, CONDA_PREFIX, SCRIPT];
@@ -254,6 +258,7 @@ pub fn variable_names(spec: &JobSpec) -> Vec<&str> {
         .env
         .keys()
         .map(|name| name.strip_prefix(CAPTURED_PREFIX).unwrap_or(name))
+        .filter(|name| *name != DEFAULT_CPUS)
         .filter(|name| ![SUBMIT_DIR, UMASK].contains(name) && !RESOLVED_AT_START.contains(name))
         .filter(|name| ![DIRECTORY_ID, NEEDS_DIRECTORY, SHELL_VARIABLES].contains(name))
         .collect();

@@ -6,6 +6,7 @@ pub mod gang;
 pub mod gpu_env;
 pub mod native;
 pub(crate) mod project;
+pub(crate) mod threads;
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -39,6 +40,8 @@ pub struct Work {
     /// The VRAM allocated to the job on each of its GPUs, if it shares them with other jobs.
     pub vram: Option<Bytes>,
     pub cpus: MilliCpus,
+    /// The default number of threads of each process, if that is more than `cpus` gives it.
+    pub threads: Option<u64>,
     pub memory: Bytes,
     pub limits: Limits,
     pub checkpoints: Option<Checkpoints>,

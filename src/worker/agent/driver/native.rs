@@ -142,7 +142,7 @@ fn environment(
 /// step.
 fn defaults(work: &Work) -> Vec<(String, String)> {
     let processes = work.gang.as_ref().map_or(1, |gang| u64::from(gang.ranks.max(1)));
-    let threads = (work.cpus.0 / 1000 / processes).max(1);
+    let threads = (work.cpus.0 / 1000 / processes).max(work.threads.unwrap_or(0)).max(1);
     let own = [("PYTHONUNBUFFERED", String::from("1")), ("OMP_NUM_THREADS", threads.to_string())];
     let gang = work.gang.iter().flat_map(Gang::defaults);
     own.map(env_var).into_iter().chain(gang).chain(slurm(work)).collect()
@@ -225,6 +225,7 @@ pub mod testing {
             gpu_indices: None,
             vram: None,
             cpus: MilliCpus(2500),
+            threads: None,
             memory: Bytes::from_gib(1),
             limits: Limits {
                 time: None,

@@ -199,6 +199,9 @@ impl LaunchBuilder {
         }
         // Restrict the job to its own GPUs where possible, which changes their indices inside the job.
         let snapshot = gpus.now();
+        let ranks = work.gang.as_ref().map_or(1, |it| it.ranks);
+        work.threads =
+            driver::threads::by_gpu_share(spec, &slice.gpus, ranks, &snapshot, self.config.cpus);
         if let Some(setup) = &mut setup {
             let driver = CudaVersion::of_worker(&self.config.labels).or(snapshot.cuda);
             let own =
@@ -363,6 +366,7 @@ impl LaunchBuilder {
             gpu_indices: None,
             vram: slice.gpus.iter().find_map(|grant| grant.share),
             cpus: slice.cpus,
+            threads: None,
             memory: slice.memory,
             limits: Limits {
                 time: spec.time_limit,
