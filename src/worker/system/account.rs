@@ -180,6 +180,17 @@ impl Accounts {
         Ok(Some(account))
     }
 
+    /// Like [`of`](Self::of), for a job that is about to start. A home that does not exist yet is replaced by a substitute.
+    pub(crate) async fn with_home(
+        &mut self,
+        user: Option<&UserName>,
+    ) -> Result<Option<Account>, Refusal> {
+        let Some(account) = self.of(user).await? else { return Ok(None) };
+        let Account { name, uid, gid, home, .. } = &account;
+        let home = self.homes.substitute(name, (*uid, *gid), home).await;
+        Ok(Some(Account { home: home.unwrap_or(account.home), ..account }))
+    }
+
     async fn find(&mut self, name: &str) -> Result<Account, Refusal> {
         self.cache.retain(|_, (at, _)| at.elapsed() < CACHE_TTL);
         if let Some((_, account)) = self.cache.get(name) {
@@ -191,11 +202,6 @@ impl Accounts {
         let found =
             found.map_err(|_| lookup_failed(format!("timed out after {LOOKUP_TIMEOUT:?}")))?;
         let account = found.map_err(lookup_failed)??;
-        let Account { uid, gid, .. } = account;
-        if let Some(home) = self.homes.substitute(&account.name, (uid, gid), &account.home).await {
-            // It is not cached, so that the first job after a login gets the real home.
-            return Ok(Account { home, ..account });
-        }
         self.cache.insert(name.to_owned(), (Instant::now(), account.clone()));
         Ok(account)
     }

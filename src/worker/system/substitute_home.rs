@@ -9,7 +9,7 @@ use std::{
     io::{self, ErrorKind},
     os::unix::fs::{DirBuilderExt as _, lchown},
     path::Path,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use tokio::{task::JoinHandle, time::timeout};
@@ -21,11 +21,14 @@ use drigs_client::spawn_blocking;
 /// Looks for homes, with at most one thread for each account on a file system that hangs.
 #[derive(Debug, Default)]
 pub struct Homes {
+    /// When each uid last needed no substitute. A missing home is not cached, so the first job after a login gets the real one.
+    checked: BTreeMap<u32, Instant>,
     unanswered: BTreeMap<u32, JoinHandle<Option<String>>>,
 }
 
 /// A home that is slower than this counts as existing, so that a hung mount delays no job that does not use it.
 const TIMEOUT: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(60);
 
 impl Homes {
     /// Returns the directory to use instead of the `home` of the account `name`, if that home is missing.
@@ -36,7 +39,8 @@ impl Homes {
         home: &str,
     ) -> Option<String> {
         self.unanswered.retain(|_, lookup| !lookup.is_finished());
-        if self.unanswered.contains_key(&uid) {
+        self.checked.retain(|_, at| at.elapsed() < CACHE_TTL);
+        if self.checked.contains_key(&uid) || self.unanswered.contains_key(&uid) {
             return None;
         }
         let (name, home) = (name.to_owned(), home.to_owned());
@@ -52,7 +56,11 @@ impl Homes {
             self.unanswered.insert(uid, lookup);
             return None;
         };
-        found.ok().flatten()
+        let found = found.ok().flatten();
+        if found.is_none() {
+            self.checked.insert(uid, Instant::now());
+        }
+        found
     }
 }
 

@@ -129,7 +129,7 @@ pub fn chooses_interpreter(env: &Variables) -> bool {
 #[doc(hidden)]
 pub fn is_about_origin(warning: &str) -> bool {
     let name = warning.strip_prefix("your ").and_then(|it| it.split(' ').next());
-    name.is_some_and(|name| [DIRECTORY_ID, SHELL_VARIABLES].contains(&name))
+    name.is_some_and(|name| [DEFAULT_CPUS, DIRECTORY_ID, SHELL_VARIABLES].contains(&name))
 }
 
 /// Removes the job's variables that have the name of one of its secrets. `--export ALL` would otherwise store the submitter's

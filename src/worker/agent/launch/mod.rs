@@ -292,7 +292,7 @@ impl LaunchBuilder {
         assignment: &Assignment,
         health: &mut Health,
     ) -> Result<Option<Account>, Ending> {
-        self.accounts.of(assignment.user.as_ref()).await.map_err(|refusal| match refusal {
+        self.accounts.with_home(assignment.user.as_ref()).await.map_err(|refusal| match refusal {
             Refusal::Never(error) => outcome_now(EndReason::StartFailed, &error),
             Refusal::NotNow(error) => {
                 health.start_failed(assignment.attempt, &error);
@@ -310,7 +310,7 @@ impl LaunchBuilder {
         let all = assignment.spec.project().datasets.iter().flat_map(|it| &it.resolved);
         for dataset in all.filter(|it| matches!(it.source, DatasetSource::Command(_))) {
             let entry = datasets::entry(&self.dir, dataset);
-            match self.accounts.of(Some(&dataset.id.owner)).await {
+            match self.accounts.with_home(Some(&dataset.id.owner)).await {
                 Ok(account) => _ = owners.insert(dataset.id.owner.clone(), account),
                 Err(_) if entry.as_ref().and_then(setup::Entry::completed_at).is_some() => {}
                 Err(Refusal::Never(cause) | Refusal::NotNow(cause)) => {
