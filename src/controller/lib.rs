@@ -47,6 +47,7 @@ use self::{
     auth::{authentication::Authentication, rate_limiter::RateLimiter},
     daemon::{
         http::{HttpListener, HttpState},
+        optional_ports::{OptionalPorts, Purpose},
         port::Port,
         services::Options,
     },
@@ -58,7 +59,8 @@ use self::{
 };
 use drigs_client::api::ApiError;
 use drigs_client::rpc::{
-    account::current_user, connector::Connector, discovery, known_cluster, peer::Peer, server,
+    account::current_user, connector::Connector, dialer::Dialer, discovery, known_cluster,
+    peer::Peer, server,
 };
 use drigs_client::telemetry::traces;
 
@@ -76,7 +78,7 @@ const ANONYMOUS_CALLS_PER_SECOND: u32 = 100;
 /// Runs a controller until `shutdown`, then transfers leadership and stops.
 ///
 /// # Errors
-/// The controller cannot start, for example because its data directory or a port is in use.
+/// The controller cannot start, for example because its data directory or its gRPC port is in use.
 /// Runs a controller until `shutdown`.
 pub fn run(config: Config, shutdown: CancellationToken) -> BoxFuture<'static, anyhow::Result<()>> {
     Box::pin(serve(config, shutdown))
@@ -87,7 +89,7 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
     if let Some(endpoint) = &config.otlp {
         traces::init(endpoint, "drigs-controller", config.id)?;
     }
-    let (port, http) = (Port::bind(config.listen).await?, Port::bind(config.http).await?);
+    let port = Port::bind(config.listen).await?;
     let clock = Clock::start();
     store::reserve::install();
     let raft = Raft::open(raft_config(&config, clock.clone())).await?;
@@ -97,7 +99,8 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
         });
     let authentication = Authentication::prepare(&config)?;
     let look_up_uids = authentication.uses_uids();
-    let (listener, http) = (port.listen()?, http.listen()?);
+    let (listener, ports) = (port.listen()?, OptionalPorts::new(raft.clone(), config.http));
+    let http = ports.open(Purpose::Http, config.http).await;
     let stopping = CancellationToken::new();
     let (connector, tls) = (Connector::from(config.tls.clone()), config.tls.clone());
     let (lease, calls) = (config.lease, config.calls_per_second);
@@ -111,13 +114,15 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
         started.metrics.clone(),
         config.history.history_max_size,
     )?;
-    let gateway = Gateway::start(&config, &started, look_up_uids).await?;
+    let gateway = Gateway::start(&config, &started, &ports, look_up_uids).await?;
+    let dialer = Dialer::new(tls.clone().into(), Vec::new(), config.token.as_deref()).ok();
+    let publishing = ports.clone().publish(started.local.port_problems.clone(), dialer);
+    drigs_client::spawn(stopping.clone().run_until_cancelled_owned(publishing));
     Notifications { replica: started.replica.clone(), secrets: started.secrets.clone() }
         .start(&stopping);
     let machines = Arc::new(MachineService::start(&started, &stopping)?);
     let services = started.secrets.start(started.services, started.admission.clone(), &stopping);
-    let services =
-        services.mount(discovery::routes(started.clients.clone(), config.listen, config.http));
+    let services = services.mount(discovery::routes(started.clients.clone(), config.listen, ports));
     let services = services.mount(drigs_client::rpc::machines::routes(machines.clone()));
     let services =
         services.check_known_cluster(machines.client_check()).http1(machines.downloads());
@@ -140,10 +145,13 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
     let app = gateway.with_sign_in(http::router(app));
     let app = known_cluster::guard(app, machines.client_check(), refuse)
         .into_make_service_with_connect_info::<Peer>();
-    // axum passes a listener's own address type to the handlers only through `tap_io`.
-    let web = axum::serve(HttpListener::new(http, tls, look_up_uids).tap_io(|_| ()), app)
-        .with_graceful_shutdown(stopping.clone().cancelled_owned());
-    let web = drigs_client::spawn(web.into_future());
+    let web_stopping = stopping.clone();
+    let web = drigs_client::spawn(async move {
+        let Some(http) = web_stopping.run_until_cancelled(http).await else { return Ok(()) };
+        // axum passes a listener's own address type to the handlers only through `tap_io`.
+        let web = axum::serve(HttpListener::new(http, tls, look_up_uids).tap_io(|_| ()), app);
+        web.with_graceful_shutdown(web_stopping.cancelled_owned()).await
+    });
     let (leading, upgrading) = (started.leading, started.upgrading);
     let counting =
         drigs_client::spawn(count_leader_changes(raft.clone(), started.metrics, stopping.clone()));

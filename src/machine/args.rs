@@ -130,7 +130,7 @@ pub struct MachineArgs {
     /// Controller's port for clients and other machines [default: 7070]
     #[arg(long, value_parser = value_parser!(u16).range(1..))]
     pub port: Option<u16>,
-    /// Controller's port for the dashboard and the HTTP API [default: 8000]
+    /// Controller's port for the dashboard and the HTTP API [default: 8000, which is also vLLM's]
     #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
     pub http_port: Option<u16>,
     /// Controller's port for services [default: 61000 + (HTTP port modulo 4000)]
@@ -155,7 +155,8 @@ pub struct MachineArgs {
 
 #[derive(Args, Debug)]
 pub struct DirArg {
-    /// Directory of this machine's settings, programs and data [default: /var/lib/drigs; without root, ~/.local/state/drigs/HOSTNAME]
+    /// Directory of this machine's settings, programs and data, and of jobs' private homes and temporary files [default: that of the
+    /// installed services, or /var/lib/drigs; without root, ~/.local/state/drigs/HOSTNAME]
     #[arg(long)]
     pub dir: Option<PathBuf>,
 }

@@ -11,12 +11,15 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    is_root,
+    is_root, job_dirs,
     layout::{Layout, account, load},
+    network,
     records::{Controller, Endpoint, Env, Settings},
     service::Service,
 };
-use drigs_worker::system::programs;
+use drigs_client::rpc::account::current_user;
+use drigs_worker::system::network::{HOSTS_VARIABLE, has_password};
+use drigs_worker::system::{env::LOGIN_OWNER, programs};
 
 #[derive(Serialize, Deserialize)]
 pub struct Launch {
@@ -79,11 +82,16 @@ pub fn worker_env(layout: &Layout, settings: &Settings, join: &[String]) -> Env 
     }
     if is_root() {
         set("DRIGS_RUN_AS", String::from("per-user"));
+    } else {
+        set(LOGIN_OWNER, current_user().to_string());
     }
+    set(HOSTS_VARIABLE, text(layout.hosts()));
     // The secret still works after a restore from a backup that is older than the machine.
     if settings.endpoint.is_some() {
         set("DRIGS_TOKEN_FILE", text(layout.secret()));
     }
+    env.extend(job_dirs::variables(layout));
+    env.extend(network::variables(layout, settings));
     env.extend(settings.worker_env.clone());
     env
 }
@@ -100,6 +108,12 @@ pub fn exec(layout: &Layout, service: Service, parent: Option<u32>) -> anyhow::R
         Some(file) => {
             let Launch { program, env, .. } = load(&file)?;
             let mut command = command(layout.program(&program));
+            // With `--foreground`, jobs would inherit a password that their machine's owner has not given them.
+            for (name, value) in std::env::vars_os().filter(|_| service == Service::Worker) {
+                if has_password(&name.to_string_lossy(), &value.to_string_lossy()) {
+                    command.env_remove(name);
+                }
+            }
             command.arg(service.name()).envs(env);
             command
         }

@@ -3,11 +3,11 @@
 use std::{
     fs::{self, File, Permissions, TryLockError},
     io::{self, ErrorKind, Write as _},
-    os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown, lchown, symlink},
+    os::unix::fs::{PermissionsExt as _, fchown, lchown, symlink},
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use nix::unistd::User;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -69,6 +69,12 @@ entries! {
     restoring = "controller-restoring",
     restore_source = "controller-restoring.source",
     worker = "worker",
+    /// The jobs' temporary files, if the owner has chosen this directory.
+    job_temp = "job-tmp",
+    /// The proxy and certificate variables that setup has found.
+    network = "network.json",
+    /// The names and addresses that bypass the proxy.
+    hosts = "cluster-hosts",
     backups = "backups",
     /// Exists from the first step of a new installation until the settings are written.
     incomplete = "drigs-setup-incomplete",
@@ -79,25 +85,26 @@ impl Layout {
         Layout { root }
     }
 
-    /// Returns the directory that a command means. Fails if the caller has only forgotten `sudo`.
-    pub fn of(given: Option<&Path>) -> anyhow::Result<Layout> {
-        let system = Layout::at(PathBuf::from("/var/lib/drigs"));
-        let layout = match given {
-            Some(dir) => Layout::at(dir.canonicalize().or_else(|_| std::path::absolute(dir))?),
-            None if is_root() => system,
-            None => {
-                // Lab machines often share their home directories.
-                let state = user_dir("XDG_STATE_HOME", ".local/state")?;
-                let own = Layout::at(state.join("drigs").join(host_name()));
-                if own.settings().exists() || !system.settings().exists() { own } else { system }
-            }
-        };
-        ensure!(
-            is_root() || !layout.settings().metadata().is_ok_and(|it| it.uid() == 0),
-            "root has set up this machine in {}; repeat the command with sudo",
-            layout.root.display()
-        );
-        Ok(layout)
+    /// Returns the directory that root uses without `--dir`.
+    pub fn system() -> Layout {
+        Layout::at(PathBuf::from("/var/lib/drigs"))
+    }
+
+    /// Returns the directory that any other account uses without `--dir`. Lab machines often share their home directories.
+    pub fn personal() -> anyhow::Result<Layout> {
+        Ok(Layout::at(user_dir("XDG_STATE_HOME", ".local/state")?.join("drigs").join(host_name())))
+    }
+
+    /// Returns the host whose [personal](Layout::personal) directory this is, if it is one.
+    pub fn personal_host(&self) -> Option<&str> {
+        let is_in_state = self.root.parent() == Layout::personal().ok()?.root.parent()
+            || self.root.ends_with(Path::new(".local/state/drigs").join(host_name()));
+        self.root.file_name()?.to_str().filter(|_| is_in_state)
+    }
+
+    /// The private homes, if the owner has chosen this directory. Like their accounts, they outlast the installation.
+    pub fn job_homes(&self) -> PathBuf {
+        self.root.join("job-homes")
     }
 
     /// Whether `path` is this directory, or a link to it.

@@ -9,9 +9,10 @@ use crate::{
     agent::backups::Backups,
     args::LeaveArgs,
     cluster::Cluster,
+    job_dirs,
     jobs::{running_jobs, stop_jobs, store_output_files},
     layout::{Layout, Readers, create_dir, load, remove, rename, save},
-    lineage,
+    lineage, locate,
     login::Login,
     note,
     records::{POLL_INTERVAL, Settings, State, Status, current_status},
@@ -37,7 +38,7 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub async fn run(args: LeaveArgs) -> anyhow::Result<()> {
-    let (layout, stop) = (Layout::of(args.dir.dir.as_deref())?, termination()?);
+    let (layout, stop) = (locate::layout(args.dir.dir.as_deref())?, termination()?);
     let dir = layout.root.display();
     if !layout.settings().try_exists().with_context(|| format!("cannot read {dir}"))? {
         let hint = if crate::is_root() { "" } else { "; if root set it up, use sudo" };
@@ -218,7 +219,7 @@ async fn confirm(
 
 async fn stop_everything(layout: &Layout, settings: &Settings) -> anyhow::Result<()> {
     if !settings.foreground {
-        systemd::uninstall().await?;
+        systemd::uninstall(layout).await?;
     }
     // This ends an agent in the foreground, and its command.
     remove(&layout.settings())?;
@@ -231,7 +232,7 @@ async fn stop_everything(layout: &Layout, settings: &Settings) -> anyhow::Result
         // Let the command be repeated.
         save(&layout.settings(), settings, Readers::Owner)?;
     }
-    stopped
+    stopped.and_then(|()| job_dirs::release(layout))
 }
 
 #[cfg(test)]

@@ -8,12 +8,15 @@
 mod agent;
 mod args;
 mod cluster;
+mod job_dirs;
 mod jobs;
 mod launch;
 mod layout;
 mod leave;
 mod lineage;
+mod locate;
 mod login;
+mod network;
 mod process;
 mod programs;
 mod records;
@@ -22,6 +25,7 @@ mod services;
 mod set_aside;
 mod setup;
 mod systemd;
+mod unit_files;
 
 use std::process::ExitCode;
 

@@ -15,7 +15,7 @@ use drigs_core::model::Timestamp;
 
 pub type Env = BTreeMap<String, String>;
 
-/// The owner's choices. Only the commands write them.
+/// The owner's choices. Only the commands write them, except that the agent stores an admin's new HTTP port.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     pub machine: Uuid,
@@ -56,7 +56,7 @@ pub struct State {
     pub controller_program: String,
     pub upgrade: Option<UpgradeResult>,
     pub certificate_at: Option<Timestamp>,
-    /// The hash of the certificate's file and of the host that it names.
+    /// The hash of the certificate's file and of the names in it.
     #[serde(default)]
     pub certificate_hash: String,
     /// Whether the agent that wrote this file commits programs. One of 0.4.0 does not, and drops the field.

@@ -19,11 +19,12 @@ use crate::{
     layout::Layout,
     service::{Found, Service},
     systemd,
+    unit_files::UnitFiles,
 };
 
 pub enum Services {
     /// Holds what [`systemd::start`] has last seen.
-    Systemd(BTreeMap<Service, Option<u64>>),
+    Systemd(UnitFiles, BTreeMap<Service, Option<u64>>),
     Children(Layout, BTreeMap<Service, Process>),
 }
 
@@ -37,19 +38,20 @@ pub struct Process {
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Services {
-    pub fn new(layout: &Layout, foreground: bool) -> Services {
-        match foreground {
+    pub fn new(layout: &Layout, foreground: bool) -> anyhow::Result<Services> {
+        Ok(match foreground {
             true => Services::Children(layout.clone(), BTreeMap::new()),
-            false => Services::Systemd(BTreeMap::new()),
-        }
+            false => Services::Systemd(UnitFiles::of(layout)?, BTreeMap::new()),
+        })
     }
 
     /// Starts a service unless it is running.
     pub async fn start(&mut self, service: Service) -> anyhow::Result<Found> {
         let (layout, children) = match self {
             Services::Children(layout, children) => (layout, children),
-            Services::Systemd(seen) => {
-                return systemd::start(service, seen.entry(service).or_default()).await;
+            Services::Systemd(units, seen) => {
+                return systemd::start(&units.name(service), seen.entry(service).or_default())
+                    .await;
             }
         };
         let found = match children.get_mut(&service).map(|it| it.child.try_wait()).transpose()? {
@@ -78,8 +80,9 @@ impl Services {
 
     /// Returns the exit code of a service that has failed, until it starts again.
     pub async fn exit_code(&mut self, service: Service) -> anyhow::Result<Option<i32>> {
-        let Services::Children(_, children) = self else {
-            return systemd::exit_code(service).await;
+        let children = match self {
+            Services::Children(_, children) => children,
+            Services::Systemd(units, _) => return systemd::exit_code(&units.name(service)).await,
         };
         let status = children.get_mut(&service).map(|it| it.child.try_wait()).transpose()?;
         Ok(status.flatten().and_then(|it| it.code()))
@@ -88,16 +91,22 @@ impl Services {
     /// Returns the error of a daemon that [`Services::start`] has just found failed.
     pub async fn last_error(&self, service: Service) -> Option<String> {
         match self {
-            Services::Systemd(_) => {
-                systemd::recent_log(service).await.ok()?.lines().rev().find_map(error_in)
-            }
+            Services::Systemd(units, _) => systemd::recent_log(&units.name(service))
+                .await
+                .ok()?
+                .lines()
+                .rev()
+                .find_map(error_in),
             Services::Children(_, children) => children.get(&service)?.previous_error.clone(),
         }
     }
 
     /// Stops a service, and waits until it has ended.
     pub async fn stop(&mut self, service: Service) -> anyhow::Result<()> {
-        let Services::Children(_, children) = self else { return systemd::stop(service).await };
+        let children = match self {
+            Services::Children(_, children) => children,
+            Services::Systemd(units, _) => return systemd::stop(&units.name(service)).await,
+        };
         let Some(Process { mut child, .. }) = children.remove(&service) else { return Ok(()) };
         if let Some(pid) = child.id().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)) {
             kill_process(pid, Signal::TERM)?;
@@ -118,7 +127,7 @@ impl Services {
     /// Says where a service's log is.
     pub fn log(&self, service: Service) -> String {
         match self {
-            Services::Systemd(_) => format!("`{}`", systemd::journal(service)),
+            Services::Systemd(units, _) => format!("`{}`", systemd::journal(&units.name(service))),
             Services::Children(..) => String::from("the output of the --foreground command"),
         }
     }

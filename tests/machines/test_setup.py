@@ -89,6 +89,7 @@ class Setup(MachinesTest):
             self.refused(b, message, "join", once, prefix=["env", "DONT_FAKE_MONOTONIC=1", "faketime", "-f", offset])
         b.shell("busybox httpd -p 8000 -h /var/tmp")
         self.refused(b, "choose another --http-port", "join", self.line)
+        self.refused(b, "port 8000, which is also vLLM's default", "join", self.line)
         self.refused(b, "the worker keeps exiting", "join", self.line, "--ephemeral", "--worker-env=DRIGS_GPUS=nonsense")
         wait_for("the line to expire", lambda: "EXPIRED" in a.drigs("token", "list").stdout)
         self.refused(c, "has expired", "join", expiring)

@@ -3,7 +3,7 @@
 import json
 import subprocess
 
-from apptainer_helpers import AS_NOBODY, DAEMON, NOBODY, PUBLIC, ApptainerTest, on, sh
+from apptainer_helpers import AS_NOBODY, DAEMON, NOBODY, PUBLIC, ApptainerTest, add_apptainer_worker, on, sh
 from drigs_testing import wait_for
 
 ENTRY = '#!/bin/sh\nexport VIA=entry\nexec "$@"\n'
@@ -87,6 +87,21 @@ class Apptainer(ApptainerTest):
         self.cluster.wait_for_output(job, "ready")
         self.cluster.drigs("cancel", job)
         self.cluster.wait_for_output(job, "saved")
+
+    def test_pulls_and_containers_get_the_workers_proxy_and_certificates(self):
+        worker, bundle = add_apptainer_worker(self.cluster, start=False), self.shared / "site.pem"
+        bundle.write_text("the site's authority\n")
+        proxies = {"https_proxy": "http://10.77.0.9:9", "no_proxy": "10.77.0.9"}
+        worker.env.update(proxies, SSL_CERT_FILE=str(bundle), REQUESTS_CA_BUNDLE=str(bundle), PIP_CERT="/missing")
+        worker.start()
+        self.addCleanup(self.cluster.drigs, "worker", "drain", worker.name)
+        self.cluster.wait_for_worker(worker)
+        script = "cat $SSL_CERT_FILE $REQUESTS_CA_BUNDLE; echo $https_proxy ${PIP_CERT-unset}"
+        self.assertEqual(self.output(self.submit(*on(worker), *sh(script))), ["the site's authority"] * 2 + ["http://10.77.0.9:9 unset"])
+        self.assertEqual(self.output(self.submit(*on(worker), "-e", "SSL_CERT_FILE=/mine", *sh("echo $SSL_CERT_FILE"))), ["/mine"])
+        job = self.submit(*on(worker), "--", "true", image="registry.invalid/image:1")
+        self.cluster.wait_for_state(job, "FAILED")
+        self.assertIn("proxyconnect tcp: dial tcp 10.77.0.9:9", self.cluster.json("inspect", job)["ended"]["message"])
 
     def test_one_pull_for_each_user(self):
         """Concurrent pulls corrupt Apptainer's own cache (apptainer/singularity#3634, nextflow-io/nextflow#1210)."""

@@ -280,10 +280,25 @@ class SingleMachine(GatewayTest):
         with self.server("--gateway", "off"):
             self.assertEqual(urls(), [])
         with socket.create_server(("127.0.0.1", 61000)):
-            self.assertIn("--gateway: cannot listen", self.cluster.error("controller", "--gateway", "127.0.0.1:61000"))
             with self.server():
                 self.assertNotIn(":61000/", urls()[0])
                 self.refused(404, "drigs services", urls()[0].replace("held", "other"))
+
+    def test_taken_ports_are_problems_until_they_are_free(self):
+        def causes():
+            return " ".join(it["cause"] for it in self.cluster.json("status")["problems"] if it["kind"] == "port")
+
+        with socket.create_server(("127.0.0.1", 8000)) as http, socket.create_server(("127.0.0.1", 9100)) as gateway:
+            with self.server("--gateway", "127.0.0.1:9100"):
+                self.cluster.drigs("run", "--", "true")
+                self.cluster.submit("--hold", "--service", "late", *APP)
+                self.assertRegex(causes(), "HTTP API or metrics on port 8000: .* gateway for services on port 9100: ")
+                self.assertEqual(self.cluster.json("services", "late")[0]["urls"], [])
+                http.close()
+                gateway.close()
+                wait_for("the ports", lambda: not causes())
+                self.get("http://127.0.0.1:8000/v1/health")
+                self.assertEqual(self.cluster.json("services", "late")[0]["urls"], ["http://127.0.0.1:9100/root/late/"])
 
     def test_a_services_page_gets_none_of_the_browser_users_rights(self):
         with self.server(), contextlib.closing(Browser()) as browser:

@@ -9,6 +9,8 @@ as() { timeout 300 runuser -l "$1" -c "cd $PWD; $(printf '%q ' "${@:2}")"; }
 run_as_ann() { as laptop drigs run "$@"; }
 printed_line() { grep -o 'drigs1_[^ ]*' "$1" | sed -n 1p; }
 units_are() { [ "$(systemctl "${@:2}" is-active "${units[@]}" | sort -u)" = "$1" ]; }
+# The names of olga's units end with $2.
+user_units_are() { [ "$(systemctl --user --machine olga@ is-active "${units[@]/%/$2}" | sort -u)" = "$1" ]; }
 
 init_starts_the_units_and_logs_in() {
     dpkg --install /mnt/drigs_*.deb
@@ -104,12 +106,68 @@ init_without_root_uses_user_units() {
     # The guest has no polkit, which would let olga do this herself.
     loginctl enable-linger olga
     as olga drigs init "${flags[@]}"
-    units_are active --user --machine olga@
+    user_units_are active -guest
     units_are inactive
     [ "$(as olga drigs run -G 1 -- id -un)" = olga ]
     accounts_check_is 'warning: jobs run as .olga.'
     as olga drigs leave --force
-    units_are inactive --user --machine olga@
+    user_units_are inactive -guest
+}
+
+# Starts olga's units as another machine with her home would.
+become() {
+    systemctl stop "user@$(id -u olga)"
+    echo "$1" >/proc/sys/kernel/hostname
+    systemctl start "user@$(id -u olga)"
+}
+
+machines_without_root_share_a_home() {
+    local dir=/home/olga/.config/systemd/user name
+    trap 'become guest' EXIT
+    as olga drigs init "${flags[@]}"
+    # The units of 0.6.0 have no host.
+    systemctl stop "user@$(id -u olga)"
+    for name in "${units[@]}"; do
+        sed '/^ConditionHost/d; s/-guest.service/.service/g' "$dir/$name-guest.service" >"$dir/$name.service"
+        rm "$dir/$name-guest.service"
+    done
+    rm $dir/default.target.wants/drigs-*
+    ln -s $dir/drigs-machine.service $dir/default.target.wants/
+
+    become second
+    wait_until user_units_are active ''
+    as olga drigs init "${flags[@]}"
+    become second
+    wait_until user_units_are active -second
+    user_units_are inactive ''
+    [ "$(as olga drigs run -- printenv DRIGS_WORKER_ID)" = second ]
+
+    become guest
+    wait_until user_units_are active ''
+    user_units_are inactive -second
+    as olga drigs join --dir /home/olga/.local/state/drigs/second 2>&1 | tee refusal || true
+    grep 'this machine is set up in' refusal
+    as olga drigs join
+    grep -x ConditionHost=guest $dir/drigs-machine.service
+    [ "$(as olga drigs run -- printenv DRIGS_WORKER_ID)" = guest ]
+    as olga drigs leave --force
+    as olga drigs join --dir /home/olga/.local/state/drigs/second 2>&1 | tee refusal || true
+    grep 'belongs to the machine second' refusal
+
+    become second
+    wait_until user_units_are active -second
+    as olga drigs leave --force
+}
+
+commands_find_the_chosen_directory() {
+    as olga sudo drigs init "${flags[@]}" --dir /srv/chosen
+    as olga sudo drigs join --worker-env DRIGS_LABEL=disk=large
+    prints '^/tmp/drigs-[0-9a-f]*/drigs-tmp-' as olga drigs run -l disk=large -- sh -c 'echo kept >$TMPDIR/file; realpath $TMPDIR'
+    prints '^/srv/chosen/job-homes/drigs-bob$' as olga drigs run --user bob -- sh -c 'realpath ~'
+    grep /srv/chosen/job-tmp /proc/self/mountinfo
+    as olga sudo drigs leave --force
+    machine_has_left
+    [ "$(grep -c /srv/chosen /proc/self/mountinfo)" = 0 ]
 }
 
 removing_the_package_stops_all_units() {
@@ -136,5 +194,7 @@ second_boot() {
     run_test machine_joins_another_cluster
     run_test joined_machine_leaves
     run_test init_without_root_uses_user_units
+    run_test machines_without_root_share_a_home
+    run_test commands_find_the_chosen_directory
     run_test removing_the_package_stops_all_units
 }

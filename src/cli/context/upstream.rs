@@ -207,7 +207,11 @@ impl Upstream {
     fn check_http_ports(&self) -> Vec<Check<'_>> {
         let check = async |grpc: String| {
             let http = discovery::http_address(&self.client.dialer(), &grpc).await;
-            let unknown = || format!("{grpc} is a tunnel, or serves HTTP only on loopback");
+            let unknown = || {
+                format!(
+                    "{grpc} is a tunnel, or serves HTTP only on loopback, or `drigs status` lists a problem with its HTTP port"
+                )
+            };
             self.check(http.map_err(|error| anyhow!(error.message))?.with_context(unknown)?).await
         };
         let addresses = self.client.dialer().addresses().into_iter();

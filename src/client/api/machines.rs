@@ -56,10 +56,30 @@ pub mod files {
     pub const ASKING: &str = "controller-config/asking";
     /// The [`Work`](drigs_core::model::contest::Work) with which a controller has stopped, in its data directory.
     pub const FINAL_WORK: &str = "final-work.json";
+    /// The controller's [`PortStatus`](super::PortStatus), in its data directory.
+    pub const PORTS: &str = "ports.json";
 
     pub fn program(hash: &str) -> String {
         format!("programs/{hash}/drigs")
     }
+}
+
+/// The state of a controller's optional ports: those of the HTTP API and of the gateway.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PortStatus {
+    /// The configured port, also while the controller cannot listen on it.
+    pub http_port: u16,
+    pub problems: Vec<Problem>,
+}
+
+/// Returns the gateway's default port, which derives from the HTTP port. To avoid a collision, returns `None` if the HTTP port or
+/// any controller's gRPC port is 61000 or higher, where the default gateway ports lie.
+pub fn default_gateway_port(http: u16, grpc: impl IntoIterator<Item = u16>) -> Option<u16> {
+    /// It is above Linux's ephemeral range, which avoids ports that the kernel assigns. It is also far from the ports that operators
+    /// usually give to other controllers on the same machine.
+    const FIRST: u16 = 61_000;
+    const COUNT: u16 = 4000;
+    grpc.into_iter().chain([http]).all(|port| port < FIRST).then_some(FIRST + http % COUNT)
 }
 
 /// What a machine knows about the lineage of its cluster.
@@ -154,6 +174,10 @@ pub struct MachineHealth {
     pub set_aside: Vec<SetAside>,
     /// The ids of the last clusters that the machine has left for another of the lab.
     pub former_clusters: Vec<String>,
+    /// A candidate's HTTP port, once its controller has tried it. `None` from an agent that cannot move it.
+    pub http_port: Option<u16>,
+    /// Asks for [`MachineOrders::hosts`].
+    pub wants_hosts: bool,
 }
 
 /// A directory with data that a machine keeps but no longer uses.
@@ -172,6 +196,17 @@ pub struct SetAside {
 pub struct SetAsideId {
     pub machine: Uuid,
     pub name: String,
+}
+
+#[derive(Clone, Debug)]
+pub struct HttpPortOrder {
+    pub machine: Uuid,
+    pub port: u16,
+}
+
+impl HttpPortOrder {
+    /// A controller does not run as root, so it cannot use lower ports.
+    pub const MIN_PORT: u16 = 1024;
 }
 
 /// An admin's choice of the cluster that goes on.
@@ -223,6 +258,10 @@ pub struct MachineOrders {
     pub misses_candidates: bool,
     /// The name of the [`SetAside`] to delete.
     pub delete_set_aside: Option<String>,
+    /// The new port of the machine's HTTP API.
+    pub http_port: Option<u16>,
+    /// The names and addresses of the cluster's machines, which jobs reach without a proxy.
+    pub hosts: Vec<String>,
 }
 
 /// The lowest job id and attempt number that a rebuilt cluster gives out. Another lineage may have used them too.

@@ -4,7 +4,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, Error, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, DnsName};
 
 use crate::rpc::tls::CONTROLLER;
 use drigs_core::model::{Millis, Timestamp};
@@ -39,9 +39,27 @@ pub fn create(now: Timestamp, lifetime: Millis) -> Result<Issued, Error> {
 
 /// Issues the certificate of the controller on `host`. Fails if the key or the host name is invalid.
 pub fn issue(ca_key: &str, host: &str, now: Timestamp, lifetime: Millis) -> Result<Issued, Error> {
+    issue_with_aliases(ca_key, host, &[], now, lifetime)
+}
+
+/// Like [`issue`], for a host with further names. Leaves out those that are no DNS names, because some clients would reject the
+/// whole certificate.
+pub fn issue_with_aliases(
+    ca_key: &str,
+    host: &str,
+    aliases: &[String],
+    now: Timestamp,
+    lifetime: Millis,
+) -> Result<Issued, Error> {
     let ca = Issuer::new(ca_params(now, lifetime)?, KeyPair::from_pem(ca_key)?);
-    let names = [CONTROLLER, host, "localhost", "127.0.0.1", "::1"].map(str::to_owned);
-    let mut params = params(host, names.into(), now, lifetime)?;
+    let mut names =
+        Vec::from([CONTROLLER, host, "localhost", "127.0.0.1", "::1"].map(str::to_owned));
+    for alias in aliases.iter().map(|it| it.trim_end_matches('.').to_ascii_lowercase()) {
+        if DnsName::try_from(alias.as_str()).is_ok() && !names.contains(&alias) {
+            names.push(alias);
+        }
+    }
+    let mut params = params(host, names, now, lifetime)?;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     // Controllers are also TLS clients of each other.
     params.extended_key_usages =

@@ -12,7 +12,7 @@ use crate::api::{Answer, ApiError, ErrorKind, services::without_port};
 use crate::rpc::{
     admit::Credentials,
     connector::Connector,
-    convert,
+    convert::{self, Wire},
     dialer::{Dialer, with_timeout},
     dns,
     join::is_local,
@@ -23,7 +23,7 @@ use crate::rpc::{
     },
     server::credentials,
 };
-use drigs_core::model::{Role, UserName};
+use drigs_core::model::{Problem, Role, UserName};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Time after which [`identity`] also asks the next controller.
@@ -47,22 +47,40 @@ pub trait Identify: Send + Sync + 'static {
 /// A connection to a controller's HTTP port.
 pub type HttpStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// Returns the gRPC service of a controller that listens on the addresses `grpc` and `http`.
-pub fn routes(clients: Arc<dyn Identify>, grpc: SocketAddr, http: SocketAddr) -> Routes {
-    let addresses = ListenAddresses { grpc: grpc.to_string(), http: http.to_string() };
-    Routes::new(DiscoveryServer::new(Service { clients, addresses }))
+/// Describes the ports without which a controller also works. The controller implements it.
+pub trait OptionalPorts: Send + Sync + 'static {
+    /// Returns `None` while the controller does not listen. The port may then be another program's, which must get no token.
+    fn http(&self) -> Option<SocketAddr>;
+
+    fn problems(&self) -> Vec<Problem>;
 }
 
-/// Returns the `host:port` of the HTTP API of the controller at `address`, or `None` if it does not follow from that address.
+/// Returns the gRPC service of a controller that listens on the address `grpc`.
+pub fn routes(
+    clients: Arc<dyn Identify>,
+    grpc: SocketAddr,
+    ports: Arc<dyn OptionalPorts>,
+) -> Routes {
+    Routes::new(DiscoveryServer::new(Service { clients, grpc, ports }))
+}
+
+/// Returns the `host:port` of the HTTP API of the controller at `address`, or `None` if it does not follow from that address,
+/// or if the controller cannot listen there.
 ///
 /// # Errors
 /// The controller is unreachable, or rejects the token.
 pub async fn http_address(dialer: &Dialer, address: &str) -> Result<Option<String>, ApiError> {
-    let mut stub = DiscoveryClient::new(dialer.channel(address)?);
-    let call = stub.get_listen_addresses(dialer.request(Nothing {}));
-    let reply = with_timeout(TIMEOUT, address, call).await?.into_inner();
+    let reply = listen_addresses(dialer, address).await?;
     let ports = reply.grpc.parse().ok().zip(reply.http.parse().ok());
     Ok(ports.and_then(|(grpc, http)| derive(address, grpc, http)))
+}
+
+/// Returns why the controller at `address` cannot listen on its [`OptionalPorts`].
+///
+/// # Errors
+/// The controller is unreachable, or rejects the token.
+pub async fn port_problems(dialer: &Dialer, address: &str) -> Result<Vec<Problem>, ApiError> {
+    Ok(Wire::from_proto(listen_addresses(dialer, address).await?.problems, "problems")?)
 }
 
 /// Connects to a controller's HTTP port, with the same proxy and certificate checks as to its gRPC port.
@@ -91,6 +109,12 @@ pub async fn identity(dialer: &Dialer) -> Result<Identity, ApiError> {
         })
     });
     Ok(select_ok(calls).await?.0)
+}
+
+async fn listen_addresses(dialer: &Dialer, address: &str) -> Result<ListenAddresses, ApiError> {
+    let mut stub = DiscoveryClient::new(dialer.channel(address)?);
+    let call = stub.get_listen_addresses(dialer.request(Nothing {}));
+    Ok(with_timeout(TIMEOUT, address, call).await?.into_inner())
 }
 
 async fn identity_at(dialer: &Dialer, address: &str) -> Result<Identity, ApiError> {
@@ -124,7 +148,8 @@ fn derive(dialled: &str, grpc: SocketAddr, http: SocketAddr) -> Option<String> {
 
 struct Service {
     clients: Arc<dyn Identify>,
-    addresses: ListenAddresses,
+    grpc: SocketAddr,
+    ports: Arc<dyn OptionalPorts>,
 }
 
 #[tonic::async_trait]
@@ -135,7 +160,11 @@ impl Discovery for Service {
     ) -> Result<Response<ListenAddresses>, Status> {
         let admitted = self.clients.identify(credentials(&call)).await;
         admitted.map_err(|error| convert::to_status(&error))?;
-        Ok(Response::new(self.addresses.clone()))
+        Ok(Response::new(ListenAddresses {
+            grpc: self.grpc.to_string(),
+            http: self.ports.http().map(|it| it.to_string()).unwrap_or_default(),
+            problems: self.ports.problems().to_proto(),
+        }))
     }
 
     async fn get_identity(

@@ -10,8 +10,9 @@ use uuid::Uuid;
 use crate::api::{
     ApiError, ErrorKind,
     machines::{
-        ChoiceEffects, ClusterChoice, KeyFiles, MachineJoin, MachineJoined, MachineOrders,
-        MachineReport, MachineView, ProgramChunk, ProgramDownload, SetAsideId, UpgradeOrder,
+        ChoiceEffects, ClusterChoice, HttpPortOrder, KeyFiles, MachineJoin, MachineJoined,
+        MachineOrders, MachineReport, MachineView, ProgramChunk, ProgramDownload, SetAsideId,
+        UpgradeOrder,
     },
 };
 use crate::rpc::{
@@ -98,6 +99,8 @@ calls! {
         fn choose(ClusterChoice) -> ChoiceEffects [ClusterChoice, ChoiceEffects, 5];
         /// Orders a deletion, which the leader passes on with its next answer to the machine.
         fn delete_set_aside(SetAsideId) -> () [SetAsideId, Nothing, 5];
+        /// Orders a new HTTP port, in the same way.
+        fn move_http_port(HttpPortOrder) -> () [HttpPortOrder, Nothing, 5];
         /// Describes this controller's own program. It needs no leader.
         fn describe_program(()) -> ProgramDownload [Nothing, ProgramDownload, 20];
     }

@@ -17,6 +17,7 @@ use std::{
 };
 
 use futures::{StreamExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
 use tokio_stream::wrappers::ReceiverStream;
 
 use self::{changes::Changes, jobs::JobQueries};
@@ -54,6 +55,8 @@ pub struct LocalApi {
     pub autopilot: OnceLock<Arc<Autopilot>>,
     /// Set if the controller stores job data.
     pub(crate) output_files: OnceLock<Arc<OutputFiles>>,
+    /// The controllers' problems with their optional ports, unless machine agents report them.
+    pub(crate) port_problems: Arc<Mutex<Vec<Problem>>>,
     sessions: Arc<Sessions>,
     secrets: Secrets,
     notifications: Notifications,
@@ -89,6 +92,7 @@ impl LocalApi {
             service_registry: Arc::default(),
             autopilot: OnceLock::new(),
             output_files: OnceLock::new(),
+            port_problems: Arc::default(),
             changes: Changes {
                 replica: replica.clone(),
                 sessions: sessions.clone(),
@@ -297,6 +301,7 @@ impl LocalApi {
         let (members, lab) = (self.replica.raft.status().members, self.autopilot.get());
         let mut others = resource_problems::list(&self.replica, &self.changes.storage);
         others.extend(time::problems(&self.replica, lab.is_some()));
+        others.extend(self.port_problems.lock().clone());
         problems::list((&members, down), &self.list_workers(), gpus, lab.map(Arc::as_ref), others)
     }
 

@@ -1,14 +1,15 @@
 //! The gateway's flags, its listening socket and its public URL.
 
-use std::{io, net::SocketAddr};
+use std::{io, net::SocketAddr, sync::Arc};
 
 use axum::http::Uri;
 use clap::Args;
+use futures::future::BoxFuture;
 use tokio::net::TcpListener;
 use tracing::warn;
 
-use crate::daemon::port::Port;
-use drigs_client::api::services::without_port;
+use crate::daemon::optional_ports::{OptionalPorts, Purpose};
+use drigs_client::api::{machines::default_gateway_port, services::without_port};
 
 /// Flags of the service gateway.
 #[derive(Args, Clone, Debug, Default)]
@@ -30,26 +31,25 @@ enum Listen {
     At(SocketAddr),
 }
 
-/// The lowest port that the gateway uses by default. It is above Linux's ephemeral range, which avoids ports that the kernel
-/// assigns. It is also far from the ports that operators usually give to other controllers on the same machine.
-const FIRST_DEFAULT_PORT: u16 = 61_000;
-const DEFAULT_PORT_COUNT: u16 = 4000;
-
 impl GatewayArgs {
-    /// Opens the gateway's port, unless the gateway is disabled. `peers` are the gRPC addresses of all controllers.
-    ///
-    /// # Errors
-    /// An explicitly configured address is unavailable. If the default port is unavailable, the kernel chooses another.
+    /// Opens the gateway's port, unless the gateway is disabled, and returns its address and its listener. `peers` are the gRPC
+    /// addresses of all controllers. The listener of a configured port comes once that port is available. If the default port is
+    /// unavailable, the kernel chooses another.
     pub(super) async fn listen(
         &self,
+        ports: &Arc<OptionalPorts>,
         http: SocketAddr,
         peers: &[String],
-    ) -> anyhow::Result<Option<TcpListener>> {
-        match self.gateway {
-            Listen::Off => Ok(None),
-            Listen::At(address) => Ok(Some(Port::bind(address).await?.listen()?)),
-            Listen::Auto => Ok(Some(listen_on_default_port(http, peers).await?)),
-        }
+    ) -> io::Result<Option<(SocketAddr, BoxFuture<'static, TcpListener>)>> {
+        let listener = match self.gateway {
+            Listen::Off => return Ok(None),
+            Listen::At(address) if address.port() == 0 => TcpListener::bind(address).await?,
+            Listen::At(address) => {
+                return Ok(Some((address, ports.open(Purpose::Gateway, address).await)));
+            }
+            Listen::Auto => listen_on_default_port(http, peers).await?,
+        };
+        Ok(Some((listener.local_addr()?, Box::pin(std::future::ready(listener)))))
     }
 }
 
@@ -79,12 +79,9 @@ async fn listen_on_default_port(http: SocketAddr, peers: &[String]) -> io::Resul
     TcpListener::bind(address).await
 }
 
-/// Returns the gateway's default port, which derives from the HTTP port. To avoid a collision, returns `None` if the HTTP port or
-/// any controller's gRPC port is 61000 or higher, where the default gateway ports lie.
 fn default_port(http: u16, peers: &[String]) -> Option<u16> {
     let ports = peers.iter().filter_map(|address| address.rsplit_once(':')?.1.parse::<u16>().ok());
-    let is_range_unused = ports.chain([http]).all(|port| port < FIRST_DEFAULT_PORT);
-    is_range_unused.then_some(FIRST_DEFAULT_PORT + http % DEFAULT_PORT_COUNT)
+    default_gateway_port(http, ports)
 }
 
 fn parse_listen(text: &str) -> Result<Listen, &'static str> {

@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use tracing::info;
 
 use super::{address::default_url, auth::Authenticator, server, sessions::Sessions};
-use crate::daemon::{config::Config, services::ControllerServices};
+use crate::daemon::{config::Config, optional_ports::OptionalPorts, services::ControllerServices};
 use crate::rest::GatewaySignIn;
 
 /// A running gateway. Dropping it closes its port and all of its connections.
@@ -23,10 +23,11 @@ impl Gateway {
     /// Starts the gateway. Call it after the controller's other ports are listening, so that it cannot take one of them.
     ///
     /// # Errors
-    /// The address of `--gateway` is unavailable.
+    /// The gateway may take any port, but its IP address is not this machine's.
     pub async fn start(
         config: &Config,
         controller: &ControllerServices,
+        ports: &Arc<OptionalPorts>,
         look_up_uids: bool,
     ) -> anyhow::Result<Gateway> {
         let (raft, registry) = (&controller.replica.raft, controller.service_registry.clone());
@@ -36,18 +37,17 @@ impl Gateway {
         let mut peers = config.peers.clone();
         peers.extend(raft.members().borrow().clone());
         let addresses: Vec<String> = peers.values().cloned().collect();
-        let listener = config.gateway.listen(config.http, &addresses).await.context("--gateway")?;
-        let Some(listener) = listener else { return Ok(Gateway { sign_in: None, _tasks: tasks }) };
+        let listener =
+            config.gateway.listen(ports, config.http, &addresses).await.context("--gateway")?;
+        let Some((bound, listener)) = listener else {
+            return Ok(Gateway { sign_in: None, _tasks: tasks });
+        };
 
-        let bound = listener.local_addr()?;
         let has_tls = config.tls.as_ref().is_some_and(|tls| tls.http().is_some());
         let configured_url = config.gateway.gateway_url.clone();
-        let url = registry.gateway_url.get_or_init(|| {
-            configured_url
-                .clone()
-                .unwrap_or_else(|| default_url(bound, peers.get(&config.id), has_tls))
-        });
-        info!(listen = %bound, %url, "service gateway started");
+        let url = configured_url
+            .clone()
+            .unwrap_or_else(|| default_url(bound, peers.get(&config.id), has_tls));
         let auth = Arc::new(Authenticator {
             admission: controller.admission.clone(),
             sessions: Sessions::new(config.id, bound.port()),
@@ -58,7 +58,14 @@ impl Gateway {
             api: controller.router.clone(),
             bodies: Default::default(),
         });
-        tasks.spawn(server::serve(listener, config.tls.clone(), look_up_uids, auth.clone()));
+        let (tls, serving) = (config.tls.clone(), auth.clone());
+        tasks.spawn(async move {
+            let listener = listener.await;
+            // Until now the port may have been another program's, to which no client must be sent.
+            let url = serving.registry.gateway_url.get_or_init(|| url);
+            info!(listen = %bound, %url, "service gateway started");
+            server::serve(listener, tls, look_up_uids, serving).await;
+        });
         Ok(Gateway { sign_in: Some(auth), _tasks: tasks })
     }
 

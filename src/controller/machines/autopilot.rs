@@ -35,6 +35,7 @@ use drigs_client::api::{
         ChoiceEffects, ClusterChoice, MachineOrders, MachineReport, MachineRole, MachineView,
         UpgradeOrder,
     },
+    services::without_port,
 };
 use drigs_core::autopilot::{Change, Health, next_change};
 use drigs_core::level::LAB_LEVEL;
@@ -186,6 +187,16 @@ impl Autopilot {
                 state.machines.iter().any(|(id, it)| it.address.is_some() && !online.contains(id))
             });
         orders.delete_set_aside = registry.get_mut(report.machine).and_then(Machine::take_deletion);
+        orders.http_port = registry.get_mut(report.machine).and_then(Machine::take_http_port);
+        if report.health.as_ref().is_some_and(|it| it.wants_hosts) {
+            let mut hosts = orders.names.values().map(|it| without_port(it).to_owned()).into_set();
+            raft.read(|state| {
+                hosts.extend(
+                    state.workers.values().flat_map(|it| [it.name.to_string(), it.address.clone()]),
+                );
+            });
+            orders.hosts = Vec::from_iter(hosts);
+        }
         orders.upgrade = registry.get_mut(report.machine).and_then(|it| it.upgrade().cloned());
         Ok(orders)
     }

@@ -34,6 +34,8 @@ pub struct Machine {
     upgrade: Option<(Instant, UpgradeOrder)>,
     /// The set-aside directory that an admin wants deleted.
     deletion: Option<(Instant, String)>,
+    /// The HTTP port that an admin wants.
+    http_port: Option<(Instant, u16)>,
     /// Whether another machine has reported with this one's address, as after a reinstallation.
     is_replaced: bool,
 }
@@ -137,6 +139,7 @@ impl Machine {
             failure: None,
             upgrade: None,
             deletion: None,
+            http_port: None,
             is_replaced: false,
         }
     }
@@ -189,6 +192,14 @@ impl Machine {
 
     pub fn take_deletion(&mut self) -> Option<String> {
         self.deletion.take().filter(|(at, _)| at.elapsed() < TIMEOUT).map(|(_, name)| name)
+    }
+
+    pub fn order_http_port(&mut self, port: u16) {
+        self.http_port = Some((Instant::now(), port));
+    }
+
+    pub fn take_http_port(&mut self) -> Option<u16> {
+        self.http_port.take().filter(|(at, _)| at.elapsed() < TIMEOUT).map(|(_, port)| port)
     }
 
     /// Stores or prolongs an order, and returns whether it is new. Fails while another one is in progress.

@@ -24,9 +24,9 @@ use crate::{
 use drigs_client::api::{
     Api as _, ApiError, Consistency, ErrorKind, SecretValue, WorkerAction,
     machines::{
-        ChoiceEffects, ClusterChoice, KeyFiles, MachineJoin, MachineJoined, MachineOrders,
-        MachineReport, MachineView, MachineWorker, Management, ProgramChunk, ProgramDownload,
-        SetAsideId, UpgradeOrder, files,
+        ChoiceEffects, ClusterChoice, HttpPortOrder, KeyFiles, MachineJoin, MachineJoined,
+        MachineOrders, MachineReport, MachineView, MachineWorker, Management, ProgramChunk,
+        ProgramDownload, SetAsideId, UpgradeOrder, files,
     },
 };
 use drigs_client::durable;
@@ -342,6 +342,33 @@ impl MachineHandler for MachineService {
             &Ok(()),
         );
         machine.order_deletion(id.name);
+        Ok(())
+    }
+
+    async fn move_http_port(
+        &self,
+        caller: Credentials,
+        order: HttpPortOrder,
+    ) -> Result<(), ApiError> {
+        let (principal, autopilot) = (self.admin(&caller).await?, &self.managed()?.autopilot);
+        self.replica.read_barrier().await?;
+        let (mut registry, port) = (autopilot.registry.lock(), order.port);
+        let machine = registry.get_mut(order.machine).filter(|it| it.is_online());
+        let machine = machine.ok_or_else(|| unavailable("the machine is offline; start it"))?;
+        let MachineReport { name, address, .. } = &machine.report;
+        let Some(address) = address else {
+            return Err(conflict(format!(
+                "{name} never runs a controller, so it has no HTTP port"
+            )));
+        };
+        if port < HttpPortOrder::MIN_PORT || address.ends_with(&format!(":{port}")) {
+            return Err(conflict(format!(
+                "{name} cannot serve HTTP on port {port}; choose one from {} up, other than that of {address}",
+                HttpPortOrder::MIN_PORT
+            )));
+        }
+        principal.audit("move the HTTP port", format!("{name} to {port}"), &Ok(()));
+        machine.order_http_port(port);
         Ok(())
     }
 

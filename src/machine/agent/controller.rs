@@ -20,7 +20,7 @@ use crate::{
 use drigs_client::api::{json::rfc3339, machines::Management};
 use drigs_client::rpc::authority;
 use drigs_core::model::{Problem, ProblemKind, Timestamp};
-use drigs_worker::system::clock::wall_clock;
+use drigs_worker::system::{clock::wall_clock, machine::host_name};
 
 /// What to do if a move finds no quorum.
 pub const MOVE_REMEDY: &str = "if most controllers have new addresses, run the same `sudo drigs join --moved NAME=ADDRESS,...` on every machine; if they are lost, see `--recover` in `drigs help init`";
@@ -75,21 +75,30 @@ pub fn retire(layout: &Layout) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Issues a certificate once a third of the lifetime has passed, the clock was set back, or the file or the host has changed. The
+/// Issues a certificate once a third of the lifetime has passed, the clock was set back, or the file or a name has changed. The
 /// machine signs it itself, so this also works after all certificates of the cluster have expired.
 pub fn renew(
     layout: &Layout,
     management: &Management,
-    endpoint: &Endpoint,
+    (name, endpoint): (&str, &Endpoint),
     mut state: State,
 ) -> anyhow::Result<State> {
+    let host = host_name();
+    let aliases = [name, &host, host.split('.').next().unwrap_or_default()].map(String::from);
+    let names = format!("{} {}", endpoint.host, aliases.join(" "));
     let (now, lifetime) = (wall_clock(), management.certificate_lifetime);
-    let hash = |pem: &str| blake3::hash(format!("{}\n{pem}", endpoint.host).as_bytes()).to_string();
+    let hash = |pem: &str| blake3::hash(format!("{names}\n{pem}").as_bytes()).to_string();
     let is_fresh = |at: Timestamp| at <= now && now.since(at).0 < lifetime.0 / 3;
     let stored = std::fs::read_to_string(layout.certificate()).unwrap_or_default();
     if !state.certificate_at.is_some_and(is_fresh) || hash(&stored) != state.certificate_hash {
         let issue = || {
-            let issued = authority::issue(&management.ca_key, &endpoint.host, now, lifetime)?;
+            let issued = authority::issue_with_aliases(
+                &management.ca_key,
+                &endpoint.host,
+                &aliases,
+                now,
+                lifetime,
+            )?;
             let pem = issued.certificate + &issued.key;
             write(&layout.certificate(), &pem, Readers::Controller).map(|()| pem)
         };

@@ -36,14 +36,13 @@ const MAX_FAILURES: u32 = 3;
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 
 impl Daemons {
-    pub fn new(layout: &Layout, foreground: bool, program: &str) -> Daemons {
-        let services = Services::new(layout, foreground);
-        Daemons {
+    pub fn new(layout: &Layout, foreground: bool, program: &str) -> anyhow::Result<Daemons> {
+        Ok(Daemons {
             layout: layout.clone(),
-            services,
+            services: Services::new(layout, foreground)?,
             program: program.to_owned(),
             starts: BTreeMap::new(),
-        }
+        })
     }
 
     /// Starts, restarts or, without a launch, stops a daemon.
@@ -164,7 +163,7 @@ impl Daemons {
     pub async fn release(&mut self) -> anyhow::Result<()> {
         match self.services {
             Services::Children(..) => self.services.stop_all().await,
-            Services::Systemd(_) => Ok(()),
+            Services::Systemd(..) => Ok(()),
         }
     }
 }

@@ -8,6 +8,7 @@ mod crashes;
 mod daemons;
 mod exchange;
 mod identity;
+mod ports;
 mod problems;
 mod upgrade;
 
@@ -28,16 +29,18 @@ use self::{
 };
 use crate::{
     cluster::Cluster,
+    job_dirs,
     launch::{self, Launch},
     layout::{Layout, Readers, link, load, load_if_present, remove, save, write},
-    lineage, programs,
+    lineage, network, programs,
     records::{Controller, Env, Settings, State, Status},
     service::Service,
     set_aside::Inventory,
     termination,
 };
 use drigs_client::api::machines::{
-    KnownLineage, MachineHealth, MachineOrders, MachineReport, MachineView, Management, files,
+    KnownLineage, MachineHealth, MachineOrders, MachineReport, MachineView, Management, PortStatus,
+    files,
 };
 use drigs_core::level::FEATURE_LEVEL;
 use drigs_core::model::{
@@ -66,6 +69,8 @@ struct Agent {
     leader_revocations: Option<u64>,
     /// The findings of the last round.
     problems: Vec<Problem>,
+    /// Read together with the `problems`, which include its own.
+    ports: Option<PortStatus>,
     /// When the worker was last known to be connected.
     worker_seen_at: Instant,
 }
@@ -142,7 +147,7 @@ impl Agent {
         Ok(Agent {
             management: load_if_present(&layout.management())?,
             cluster: Cluster::new(&layout, &settings, &state.members)?,
-            daemons: Daemons::new(&layout, settings.foreground, &state.program),
+            daemons: Daemons::new(&layout, settings.foreground, &state.program)?,
             upgrade: Upgrade::new(layout.clone()),
             backups: Backups::new(layout.clone()),
             exchange: Exchange::default(),
@@ -152,6 +157,7 @@ impl Agent {
             revocations: Revocations::default(),
             leader_revocations: None,
             problems: Vec::new(),
+            ports: ports::status(&layout, &settings, false),
             worker_seen_at: Instant::now(),
             layout,
             settings,
@@ -233,11 +239,13 @@ impl Agent {
             Service::Machine => !self.starts.has_recovered(),
             Service::Controller | Service::Worker => !self.daemons.has_recovered(*service),
         };
+        self.ports = ports::status(&self.layout, &self.settings, self.state.controller.is_some());
         let found = crashes
             .into_iter()
             .filter(lasts)
             .map(of_crash)
             .chain(errors)
+            .chain(self.ports.iter().flat_map(|it| it.problems.clone()))
             .chain(lineage::problem(&self.layout, &self.settings.name));
         let found = problems::limit(found);
         for problem in found.iter().filter(|it| !self.problems.contains(it)) {
@@ -295,7 +303,8 @@ impl Agent {
         let (Some(management), Some(endpoint)) = (&self.management, &self.settings.endpoint) else {
             return Ok(());
         };
-        self.store(controller::renew(&self.layout, management, endpoint, self.state.clone())?)
+        let own = (self.settings.name.as_str(), endpoint);
+        self.store(controller::renew(&self.layout, management, own, self.state.clone())?)
     }
 
     /// An adopted controller can work at an address that a router forwards.
@@ -362,9 +371,9 @@ impl Agent {
     }
 
     async fn run_worker(&mut self) -> anyhow::Result<()> {
-        let pinned = self.pin_worker();
+        let prepared = self.pin_worker().and(job_dirs::prepare(&self.layout));
         if self.asking.is_open() && !self.settings.leaving {
-            return pinned;
+            return prepared;
         }
         let env = launch::worker_env(&self.layout, &self.settings, &self.state.worker_join);
         let launch = Launch {
@@ -375,7 +384,7 @@ impl Agent {
         self.daemons
             .run(Service::Worker, (!self.settings.leaving).then_some(launch))
             .await
-            .and(pinned)
+            .and(prepared)
     }
 
     fn report(&mut self) -> anyhow::Result<MachineReport> {
@@ -414,6 +423,8 @@ impl Agent {
                 contenders: self.exchange.contenders.clone(),
                 set_aside: self.set_aside.list(),
                 former_clusters: state.former_clusters.clone(),
+                http_port: self.ports.as_ref().map(|it| it.http_port),
+                wants_hosts: network::needs_hosts(&self.layout, settings),
                 revocations_digest: digest,
                 revocations: digest
                     .filter(|_| digest != self.leader_revocations)
@@ -573,6 +584,10 @@ impl Agent {
             state.controller = Some(Controller { id, peers });
         }
         self.store(state)?;
+        network::store_hosts(&self.layout, &orders.hosts)?;
+        if let Some(port) = orders.http_port {
+            ports::move_http(&self.layout, port, &self.controller_settings().unwrap_or_default())?;
+        }
         if let Some(order) = orders.upgrade {
             self.upgrade.begin(order, &self.state, self.settings.accepts_upgrades, &self.cluster);
         }

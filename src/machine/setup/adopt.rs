@@ -123,7 +123,7 @@ impl Installation {
         if let Some((id, env)) = &self.controller {
             locate(layout, *id, env, settings, state).await?;
         }
-        Services::new(layout, settings.foreground).stop_all().await?;
+        Services::new(layout, settings.foreground)?.stop_all().await?;
         if let Some(endpoint) = settings.endpoint.as_ref().filter(|_| self.has_controller()) {
             options::check_ports(endpoint).context("stop this machine's controller and worker")?;
             files::hand_to_controller(&layout.controller()).await?;

@@ -37,8 +37,18 @@ pub fn check_directory(layout: &Layout) -> anyhow::Result<()> {
         let (Ok(found), name) = (path.metadata(), path.display()) else { continue };
         let is_sticky = found.mode() & STICKY != 0 && path != layout.root;
         ensure!(found.is_dir(), "{name} is not a directory; choose another --dir");
+        let is_own = found.uid() == geteuid().as_raw();
+        // The lab's own data is in such a directory, so its owner and mode must stay.
+        let is_safe = is_own && (is_sticky || found.mode() & 0o022 == 0);
+        if !is_safe && path != layout.root && layout.root != Layout::system().root {
+            let (dir, default) = (layout.root.display(), Layout::system().root);
+            bail!(
+                "other accounts can change {name}, and so could replace the programs that run as root. To use that disk, run `sudo install -d -m 755 {dir} {0} && sudo mount --bind {dir} {0}`, add `{dir} {0} none bind` to /etc/fstab, and omit --dir",
+                default.display()
+            );
+        }
         ensure!(
-            found.uid() == geteuid().as_raw(),
+            is_own,
             "{name} belongs to another user; run the command as that user, or choose another --dir"
         );
         ensure!(

@@ -20,7 +20,7 @@ use self::finish::Purpose;
 use crate::{
     args::{InitArgs, JoinArgs, MachineArgs},
     layout::{Layout, Readers, load, load_if_present, remove, save},
-    leave, note,
+    leave, locate, network, note,
     records::{POLL_INTERVAL, Settings, State, Status, current_status},
     service::{Found, Service},
     services::Services,
@@ -43,7 +43,10 @@ pub async fn init(args: InitArgs, daemons: &clap::Command) -> anyhow::Result<()>
         }
         match known {
             Some(settings) => create::check_unchanged(layout, &args).map(|()| settings),
-            None => create::cluster(layout, &args).await,
+            None => {
+                free_ports(&args.machine).await?;
+                create::cluster(layout, &args).await
+            }
         }
     };
     run(&args.machine, daemons, Purpose { invites: !rebuilds, rebuilds }, prepare).await
@@ -55,7 +58,7 @@ pub async fn join(mut args: JoinArgs, daemons: &clap::Command) -> anyhow::Result
         repair::run(&mut args).await?;
         // With --foreground, the command goes on to run the machine.
         if !args.machine.foreground
-            || Layout::of(args.machine.dir.dir.as_deref())?.is_agent_running()
+            || locate::layout(args.machine.dir.dir.as_deref())?.is_agent_running()
         {
             return Ok(());
         }
@@ -82,7 +85,12 @@ pub async fn join(mut args: JoinArgs, daemons: &clap::Command) -> anyhow::Result
             "no machine is set up in {}; make that a link to the moved directory",
             layout.root.display()
         ),
-        None => enrol::machine(layout, &args, line).await,
+        None => {
+            if line.is_some() {
+                free_ports(&args.machine).await?;
+            }
+            enrol::machine(layout, &args, line).await
+        }
     };
     run(&args.machine, daemons, Purpose::default(), prepare).await
 }
@@ -93,14 +101,14 @@ async fn run(
     purpose: Purpose,
     prepare: impl AsyncFnOnce(&Layout, Option<Settings>) -> anyhow::Result<Settings>,
 ) -> anyhow::Result<()> {
-    let (layout, stop) = (Layout::of(args.dir.dir.as_deref())?, termination()?);
+    let (layout, stop) = (locate::layout(args.dir.dir.as_deref())?, termination()?);
     options::check_variables(args, daemons)?;
     let existed = layout.root.exists();
     let (lock, known) = open(&layout, args).await?;
     let changed = known.clone().map(|known| options::change(known, args)).transpose()?;
     // A second command only changes the settings of a machine that runs in the foreground.
     let is_guest = known.as_ref().is_some_and(|it| it.foreground) && layout.is_agent_running();
-    let mut services = (!is_guest).then(|| Services::new(&layout, args.foreground));
+    let mut services = (!is_guest).then(|| Services::new(&layout, args.foreground)).transpose()?;
     // After a power cut, the other machines may take any time to return.
     let resumes = args.foreground && !is_guest && known.is_some() && known == changed;
     let address = |it: &Option<Settings>| Some(it.as_ref()?.endpoint.as_ref()?.address());
@@ -109,10 +117,15 @@ async fn run(
         members.retain(|it| Some(it) != address(&known).as_ref());
         options::check_loopback(&own, &members)?;
     }
+    let endpoint = |it: &Option<Settings>| it.as_ref()?.endpoint.clone();
+    if let Some((old, new)) = endpoint(&known).zip(endpoint(&changed)) {
+        options::check_new_ports(&old, &new)?;
+    }
     let work = async {
         let settings = prepare(&layout, changed).await?;
+        network::store(&layout, &args.worker_env, &settings)?;
         if !args.no_tools {
-            tools::install_missing(&layout).await;
+            tools::install_missing(&layout, &network::variables(&layout, &settings)).await;
         }
         activate(&layout, &settings, services.as_mut()).await?;
         if resumes && !purpose.rebuilds && !settings.needs_policies {
@@ -144,6 +157,11 @@ async fn run(
         services.start(Service::Machine).await?;
     }
     services.stop_all().await
+}
+
+/// Stops what a shared home has started on a new machine.
+async fn free_ports(args: &MachineArgs) -> anyhow::Result<()> {
+    if args.foreground { Ok(()) } else { systemd::stop_foreign().await }
 }
 
 /// Locks the directory, and returns the settings of a machine that is already set up.

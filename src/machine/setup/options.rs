@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs as _, UdpSocket};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 
 use crate::{
     args::MachineArgs,
@@ -12,9 +12,14 @@ use crate::{
     note,
     records::{Endpoint, Env, Settings},
 };
+use drigs_client::api::machines::default_gateway_port;
 use drigs_worker::agent::connection::identity::Identity;
 use drigs_worker::system::clock::boot_id;
+use drigs_worker::system::env::LOGIN_OWNER;
 use drigs_worker::system::machine::{host_name, interface_with, outer_address};
+
+/// It is also the default of vLLM and of many other servers.
+const DEFAULT_HTTP_PORT: u16 = 8000;
 
 pub fn check_variables(args: &MachineArgs, daemons: &clap::Command) -> anyhow::Result<()> {
     for (daemon, variables) in [("worker", &args.worker_env), ("controller", &args.controller_env)]
@@ -26,7 +31,9 @@ pub fn check_variables(args: &MachineArgs, daemons: &clap::Command) -> anyhow::R
                 "--{daemon}-env cannot set {name}, which DRIGS manages; see --name, --address, --port and --dir"
             );
             let mut known = command.get_arguments().filter_map(clap::Arg::get_env);
-            if name != "DRIGS_LOG" && !known.any(|it| it == name.as_str()) {
+            if !["DRIGS_LOG", LOGIN_OWNER].contains(&name.as_str())
+                && !known.any(|it| it == name.as_str())
+            {
                 note(format!("warning: {name} sets no flag that `drigs help {daemon}` lists"));
             }
         }
@@ -113,10 +120,17 @@ pub fn endpoint(args: &MachineArgs, members: &[String]) -> anyhow::Result<Endpoi
         Some(host) => host.clone(),
         None => default_address(members)?.to_string(),
     };
-    let (port, http_port) = (args.port.unwrap_or(7070), args.http_port.unwrap_or(8000));
+    let (port, http_port) =
+        (args.port.unwrap_or(7070), args.http_port.unwrap_or(DEFAULT_HTTP_PORT));
     let endpoint = Endpoint { host, port, http_port, gateway_port: args.gateway_port };
     check_loopback(&endpoint.address(), members)?;
-    check_host(&endpoint).and_then(|()| check_ports(&endpoint)).map(|()| endpoint)
+    check_host(&endpoint).and_then(|()| check_ports(&endpoint))?;
+    if args.http_port.is_none() {
+        note(format!(
+            "the dashboard takes port {http_port}, which is also vLLM's default; to leave it to such servers, pass --http-port, or later run `drigs cluster http-port PORT`"
+        ));
+    }
+    Ok(endpoint)
 }
 
 /// Fails if `own` is a loopback address, but one of the other controllers is at a network address.
@@ -141,13 +155,27 @@ fn check_host(endpoint: &Endpoint) -> anyhow::Result<()> {
 pub fn check_ports(endpoint: &Endpoint) -> anyhow::Result<()> {
     let ports = [("--port", endpoint.port), ("--http-port", endpoint.http_port)];
     let gateway = endpoint.gateway_port.map(|port| ("--gateway-port", port));
-    let bind = |(flag, port)| match TcpListener::bind(endpoint.listen(port)) {
-        Ok(listener) => Ok(listener),
-        Err(error) => bail!(
-            "cannot use port {port}: {error}; stop the program that has it, or choose another {flag}"
-        ),
-    };
-    ports.into_iter().chain(gateway).map(bind).collect::<anyhow::Result<Vec<_>>>().map(drop)
+    let listeners = ports.into_iter().chain(gateway).map(|(flag, port)| bind(endpoint, flag, port));
+    listeners.collect::<anyhow::Result<Vec<_>>>().map(drop)
+}
+
+/// Fails if a machine's optional ports change to ones that are taken. Its controller would run without them.
+pub fn check_new_ports(old: &Endpoint, new: &Endpoint) -> anyhow::Result<()> {
+    let gateway = old.gateway_port.or(default_gateway_port(old.http_port, [old.port]));
+    let ports = [("--http-port", Some(new.http_port)), ("--gateway-port", new.gateway_port)];
+    for (flag, port) in ports.into_iter().filter_map(|(flag, port)| Some((flag, port?))) {
+        if port != old.http_port && Some(port) != gateway {
+            bind(new, flag, port)?;
+        }
+    }
+    Ok(())
+}
+
+fn bind(endpoint: &Endpoint, flag: &str, port: u16) -> anyhow::Result<TcpListener> {
+    let hint = if port == DEFAULT_HTTP_PORT { ", which is also vLLM's default" } else { "" };
+    TcpListener::bind(endpoint.listen(port)).map_err(|error| {
+        anyhow!("cannot use port {port}{hint}: {error}; stop the program that has it, or choose another {flag}")
+    })
 }
 
 /// Returns the address from which this machine calls the cluster's members.

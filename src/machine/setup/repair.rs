@@ -17,7 +17,7 @@ use crate::{
     agent::{self, controller},
     args::JoinArgs,
     layout::{Layout, Readers, link, load, load_if_present, remove, save},
-    note, programs,
+    locate, note, programs,
     records::{Endpoint, POLL_INTERVAL, Settings, State, current_status},
     service::Service,
     services::Services,
@@ -34,7 +34,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(45);
 const STOP_INTERVAL: Duration = Duration::from_millis(50);
 
 pub async fn run(args: &mut JoinArgs) -> anyhow::Result<()> {
-    let layout = Layout::of(args.machine.dir.dir.as_deref())?;
+    let layout = locate::layout(args.machine.dir.dir.as_deref())?;
     let settings: Settings = load_if_present(&layout.settings())?.with_context(|| {
         format!("no machine is set up in {}; --dir names another", layout.root.display())
     })?;
@@ -201,7 +201,7 @@ async fn change(
     settings: &Settings,
     edit: impl FnOnce(&mut State) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut services = (!settings.foreground).then(|| Services::new(layout, false));
+    let mut services = (!settings.foreground).then(|| Services::new(layout, false)).transpose()?;
     if let Some(services) = &mut services {
         services.stop(Service::Machine).await?;
     }

@@ -104,7 +104,7 @@ impl Machine<'_> {
         work: impl Future<Output = anyhow::Result<T>>,
         is_only_reading: bool,
     ) -> anyhow::Result<T> {
-        let mut services = Services::new(self.layout, self.settings.foreground);
+        let mut services = Services::new(self.layout, self.settings.foreground)?;
         services.stop_all().await?;
         let result = async {
             let _lock = self.layout.lock_for_agent()?.context(STILL_RUNNING)?;

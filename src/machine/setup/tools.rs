@@ -16,8 +16,9 @@ use crate::{
     layout::{Layout, Readers, create_dir},
     note,
     process::output,
+    records::Env,
 };
-use drigs_worker::system::programs;
+use drigs_worker::system::{network::CERTIFICATES, programs};
 
 /// The directories that are on the `PATH` of every service.
 const SYSTEM_DIRS: [&str; 2] = ["/usr/local/bin", "/usr/bin"];
@@ -68,7 +69,8 @@ fn package(name: &str) -> Option<Package<'static>> {
 }
 
 /// Installs the programs that the machine lacks. A failure is only a warning, because other jobs do not need them.
-pub async fn install_missing(layout: &Layout) {
+/// `network` has the machine's proxies and certificates.
+pub async fn install_missing(layout: &Layout, network: &Env) {
     let install = async |name: &'static str| {
         let target = layout.tools().join(name);
         if target.is_file() || SYSTEM_DIRS.iter().any(|dir| Path::new(dir).join(name).is_file()) {
@@ -78,7 +80,7 @@ pub async fn install_missing(layout: &Layout) {
         let installed = async {
             let package = package(name).context("DRIGS knows no build for this processor")?;
             create_dir(&layout.tools(), Readers::Everyone)?;
-            install(package, &target).await
+            install(package, &target, network).await
         };
         if let Err(error) = installed.await {
             note(format!(
@@ -90,8 +92,8 @@ pub async fn install_missing(layout: &Layout) {
 }
 
 /// Creates `target` only if the package is the expected one and its program runs here.
-async fn install(package: Package<'_>, target: &Path) -> anyhow::Result<()> {
-    let bytes = download(package.url).await?;
+async fn install(package: Package<'_>, target: &Path, network: &Env) -> anyhow::Result<()> {
+    let bytes = download(package.url, network).await?;
     ensure!(
         sha256(&bytes) == package.sha256,
         "the download from {} has the wrong checksum",
@@ -111,11 +113,22 @@ fn sha256(bytes: &[u8]) -> String {
     String::from_iter(digest(&SHA256, bytes).as_ref().iter().map(|it| format!("{it:02x}")))
 }
 
-async fn download(url: &str) -> anyhow::Result<Vec<u8>> {
+async fn download(url: &str, network: &Env) -> anyhow::Result<Vec<u8>> {
     // This fails only if a provider is already installed.
     #[expect(deprecated, reason = "the post-quantum provider needs cmake to build")]
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let builder = reqwest::Client::builder().connect_timeout(CONNECT_TIMEOUT);
+    let mut builder = reqwest::Client::builder().connect_timeout(CONNECT_TIMEOUT);
+    let get = |name: &str| network.get(name).or_else(|| network.get(&name.to_uppercase()));
+    // Otherwise the command's own variables apply, which can have a password.
+    if let Some(proxy) = get("https_proxy").or_else(|| get("all_proxy")) {
+        let bypass = get("no_proxy").and_then(|it| reqwest::NoProxy::from_string(it));
+        builder = builder.proxy(reqwest::Proxy::https(proxy)?.no_proxy(bypass));
+    }
+    let files = CERTIFICATES.iter().filter_map(|it| network.get(*it));
+    for file in files.filter(|it| Path::new(it).is_file()) {
+        let pem = fs::read(file).with_context(|| format!("cannot read {file}"))?;
+        builder = builder.tls_certs_merge(reqwest::Certificate::from_pem_bundle(&pem)?);
+    }
     let client = builder.read_timeout(READ_TIMEOUT).timeout(TIMEOUT).build()?;
     let (mut response, mut bytes) = (client.get(url).send().await?.error_for_status()?, Vec::new());
     while let Some(chunk) = response.chunk().await? {
@@ -206,7 +219,7 @@ mod tests {
             let sha256 = sha256(&package[usize::from(is_changed)..]);
             let url = serve(status, package).await;
             let package = Package { url: &url, sha256: &sha256, path: "bin/a" };
-            let result = install(package, &dir.path().join("a")).await;
+            let result = install(package, &dir.path().join("a"), &Env::new()).await;
             match (result.map_err(|it| format!("{it:#}")), error) {
                 (Ok(()), None) => assert_eq!(fs::read(dir.path().join("a")).unwrap(), works),
                 (Err(text), Some(error)) => {
@@ -216,5 +229,21 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_download_uses_the_machines_proxy() {
+        let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let network =
+            Env::from([("HTTPS_PROXY".into(), format!("http://{}", proxy.local_addr().unwrap()))]);
+        let request = async {
+            let mut start = [0; 27];
+            proxy.accept().await.unwrap().0.read_exact(&mut start).await.unwrap();
+            start
+        };
+        let both = async { tokio::join!(download("https://package.invalid/a", &network), request) };
+        let (result, request) = tokio::time::timeout(READ_TIMEOUT, both).await.unwrap();
+        assert!(result.is_err());
+        assert_eq!(&request, b"CONNECT package.invalid:443");
     }
 }

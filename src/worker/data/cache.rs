@@ -15,6 +15,7 @@ use tracing::{info, warn};
 
 use super::attempt_dir::{DataDir, allow_traversal, remove_tree};
 use super::settings::setup::Entry;
+use crate::system::other_disk;
 use crate::system::tree;
 use drigs_core::model::{Bytes, UserName};
 
@@ -201,8 +202,14 @@ impl Entry {
     }
 }
 
-/// Returns the directory in `/tmp` for the entries that must be there.
+/// Returns the directory below `/tmp` for the entries that must be there. It is on the [other disk](other_disk), if that is mounted
+/// there.
 pub fn in_tmp(data: &DataDir) -> PathBuf {
+    let mounted = other_disk::temp().filter(|it| it.starts_with("/tmp"));
+    mounted.map_or_else(|| directly_in_tmp(data), |it| it.join(USERS))
+}
+
+fn directly_in_tmp(data: &DataDir) -> PathBuf {
     let hash = blake3::hash(data.root().as_os_str().as_encoded_bytes()).to_hex();
     PathBuf::from(format!("/tmp/drigs-{hash:.8}-{USERS}"))
 }
@@ -266,14 +273,17 @@ fn newest_in(images: &Path, key: &str) -> Option<String> {
 
 /// Returns the entries of one kind, and finishes interrupted evictions. Blocks.
 pub fn list(data: &DataDir, kind: Kind) -> Vec<Entry> {
-    let parent = match kind {
-        Kind::Users => Some(data.root().join(USERS)),
-        Kind::Datasets => Some(data.root().join(DATASETS)),
-        Kind::Images => Some(data.root().join(IMAGES)),
-        Kind::InTmp => Some(in_tmp(data)).filter(|it| is_own_dir(it)),
+    let mut parents = match kind {
+        Kind::Users => vec![data.root().join(USERS)],
+        Kind::Datasets => vec![data.root().join(DATASETS)],
+        Kind::Images => vec![data.root().join(IMAGES)],
+        Kind::InTmp => {
+            [in_tmp(data), directly_in_tmp(data)].into_iter().filter(|it| is_own_dir(it)).collect()
+        }
     };
+    parents.dedup();
     let mut entries = Vec::new();
-    for found in parent.into_iter().flat_map(fs::read_dir).flatten().flatten() {
+    for found in parents.into_iter().flat_map(fs::read_dir).flatten().flatten() {
         if found.file_name().as_encoded_bytes().starts_with(TRASH.as_bytes()) {
             // The next pass tries again.
             let _ = remove_tree(&found.path());

@@ -75,9 +75,10 @@ pub fn base_of(slot: &Entry) -> Option<Entry> {
 
 /// Deletes the slots of `user`, and the single directory of earlier releases.
 pub fn remove_user(data: &DataDir, user: &UserName) -> io::Result<()> {
-    let bases = [true, false].map(|it| base(data, user, it));
-    let own = list(data).into_iter().filter(|it| base_of(it).is_some_and(|it| bases.contains(&it)));
-    own.chain([bases[0].clone()]).try_for_each(|it| remove_tree(it.path()))
+    let first = base(data, user, true);
+    let is_own = |base: Entry| base.path().file_name() == first.path().file_name();
+    let own = list(data).into_iter().filter(|it| base_of(it).is_some_and(is_own));
+    own.chain([first.clone()]).try_for_each(|it| remove_tree(it.path()))
 }
 
 /// Returns the variables for the caches in `dir`, except those whose place the user has `chosen`.

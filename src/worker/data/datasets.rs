@@ -13,7 +13,7 @@ use super::{
     settings::setup::{Entry, LocalDataset},
 };
 use crate::system::account::Account;
-use crate::system::env::{is_inherited, is_proxy};
+use crate::system::{env::is_inherited, network};
 use drigs_core::model::{Collect as _, Dataset, DatasetSource, JobSpec};
 
 pub const FILL_LOCK: &str = ".fill";
@@ -86,7 +86,9 @@ impl LocalDataset {
     pub fn new(data: &DataDir, dataset: &Dataset, owner: Option<Option<Account>>) -> Self {
         let env = std::env::vars_os()
             .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
-            .filter(|(name, _)| owner.is_some() && (is_inherited(name) || is_proxy(name)))
+            .filter(|(name, _)| is_inherited(name))
+            .chain(network::variables())
+            .filter(|_| owner.is_some())
             .into_map();
         LocalDataset {
             dataset: dataset.clone(),

@@ -111,18 +111,30 @@ pub fn hold(data: &DataDir, launch: &Launch) -> Vec<File> {
 /// Creates the attempt's `TMPDIR`, and sets that variable. The agent deletes the directory after the uploads.
 pub fn create_tmp(dir: &AttemptDir, launch: &mut Launch) -> io::Result<()> {
     let Some(mut path) = launch.scratch.tmp.clone() else { return Ok(()) };
-    let mut builder = DirBuilder::new();
-    match builder.mode(0o700).create(&path) {
+    let disk = launch.scratch.tmp_disk.as_deref();
+    let real = match create_tmp_at(&path, disk) {
         // Another node of the job is on this machine, or someone else has taken the name.
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
             path.as_mut_os_string().push(format!("-{:.6}", launch.nonce));
-            builder.create(&path)?;
+            create_tmp_at(&path, disk)?
         }
         created => created?,
-    }
-    symlink(&path, dir.path().join(TMP_LINK)).inspect_err(|_| _ = fs::remove_dir(&path))?;
+    };
+    symlink(&real, dir.path().join(TMP_LINK))
+        .inspect_err(|_| _ = (fs::remove_dir(&real), fs::remove_file(&path)))?;
     launch.env.insert(TMPDIR.to_owned(), path.to_string_lossy().into_owned());
-    launch.account.as_ref().map_or(Ok(()), |it| lchown(&path, Some(it.uid), Some(it.gid)))
+    launch.account.as_ref().map_or(Ok(()), |it| lchown(&real, Some(it.uid), Some(it.gid)))
+}
+
+/// Creates a directory at `path`, or in `disk` with a link at `path`, and returns it.
+fn create_tmp_at(path: &Path, disk: Option<&Path>) -> io::Result<PathBuf> {
+    let real =
+        disk.zip(path.file_name()).map_or_else(|| path.to_owned(), |(disk, name)| disk.join(name));
+    DirBuilder::new().mode(0o700).create(&real)?;
+    if real != path {
+        symlink(&real, path).inspect_err(|_| _ = fs::remove_dir(&real))?;
+    }
+    Ok(real)
 }
 
 /// Takes a slot of the [`compile_caches`], and sets their variables. If that fails, as on a full disk, the job still starts, and later
@@ -155,11 +167,12 @@ pub fn open_compile_caches(
     // Inductor keeps its precompiled headers at its default path, whatever its variable says.
     let user = ["LOGNAME", "USER"].iter().find_map(|it| launch.env.get(*it).cloned());
     let user = user.or_else(|| OWN_NAME.clone());
-    if let (Some(_), Some(user)) = (&launch.scratch.tmp, user) {
+    let tmp = launch.scratch.tmp.as_ref().and_then(|_| dir.path().join(TMP_LINK).read_link().ok());
+    if let (Some(tmp), Some(user)) = (tmp, user) {
         let name = user.replace(['\\', '/', ':', '*', '?', '"', '<', '>', '|'], "_");
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         // The user owns this directory, and could have replaced it with a link.
-        let _ = rustix::fs::open(&launch.env[TMPDIR], flags, Mode::empty())
+        let _ = rustix::fs::open(&tmp, flags, Mode::empty())
             .and_then(|tmp| link_to(entry, &tmp, &format!("torchinductor_{name}")));
     }
     Ok(Some(slot))

@@ -10,11 +10,15 @@ pub const SERVICE_PORT: &str = "DRIGS_SERVICE_PORT";
 pub(crate) const SERVICE_PREFIX: &str = "DRIGS_SERVICE_PREFIX";
 /// The environment variable that names the job's owner.
 pub const JOB_USER: &str = "DRIGS_JOB_USER";
+/// The worker's variable that names the user whose login is saved in the worker's account. Other users' jobs do not use that login.
+pub const LOGIN_OWNER: &str = "DRIGS_LOGIN_OWNER";
 /// The variable with the random value that marks an attempt's processes.
 pub const NONCE: &str = "DRIGS_ATTEMPT_NONCE";
 pub const TMPDIR: &str = "TMPDIR";
 /// The start of a `TMPDIR`'s name. The path is short, because programs create sockets below it, whose paths have at most 107 bytes.
 pub(crate) const TMPDIR_PREFIX: &str = "drigs-tmp-";
+/// The only directory in which a `TMPDIR` can be a link to another disk.
+pub(crate) const TMPDIR_LINKS: &str = "/tmp";
 /// The search path of a job that has no `PATH`.
 pub const SHELL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 /// The agent's environment variables that jobs inherit, in addition to `LC_*`. The allowlist keeps out secrets, loader settings

@@ -116,9 +116,10 @@ pub fn memory() -> anyhow::Result<Bytes> {
     Ok(cgroup_limit().map_or(total, |limit| total.min(limit)))
 }
 
-/// Returns the size of the file system that has this process's temporary directory, or `None` if that directory is missing.
+/// Returns the size of the file system that has the jobs' temporary files, or `None` if their directory is missing.
 pub(crate) fn tmp_disk() -> Option<Bytes> {
-    let disk = rustix::fs::statvfs(std::env::temp_dir()).ok()?;
+    let disk =
+        rustix::fs::statvfs(super::other_disk::temp().unwrap_or_else(std::env::temp_dir)).ok()?;
     Some(Bytes(disk.f_blocks.saturating_mul(disk.f_frsize)))
 }
 

@@ -12,6 +12,8 @@ pub(crate) mod logind;
 pub mod machine;
 pub(crate) mod memory;
 pub(crate) mod nccl;
+pub mod network;
+pub mod other_disk;
 pub(crate) mod pipe;
 pub(crate) mod private_account;
 pub mod process;

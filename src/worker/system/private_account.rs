@@ -9,6 +9,7 @@ use std::{
     ops::{Range, RangeInclusive},
     os::unix::fs::{
         DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, chown,
+        symlink,
     },
     path::{Path, PathBuf},
     process::Command,
@@ -20,14 +21,14 @@ use nix::unistd::{Group, User};
 use rustix::fs::{Access, access};
 use tracing::info;
 
-use super::tool;
+use super::{other_disk, tool};
 
 /// The system account of the packaged controller.
 pub const CONTROLLER: &str = "drigs-controller";
 /// The uids and gids of private accounts: above the default ranges of subordinate ids, systemd-nspawn and SSSD, and below 2^31.
 pub const IDS: Range<u32> = 2_010_000_000..2_140_000_000;
 
-/// Holds the homes. It is outside the worker's data directory, because the accounts outlive that.
+/// Holds the homes, or links to those on [another disk](other_disk). It is outside the worker's data directory, because the accounts outlive that.
 pub const ROOT: &str = "/var/lib/drigs-users";
 /// Has a file for each uid that was ever given out, which contains the DRIGS user's name.
 const RECORDS: &str = "/var/lib/drigs-users/.uids";
@@ -87,8 +88,11 @@ pub fn find(user: &str) -> io::Result<Option<User>> {
 
 pub fn empty_home(entry: &User) -> anyhow::Result<()> {
     if entry.dir.parent() == Some(Path::new(ROOT)) {
-        super::tree::remove(&entry.dir)
-            .with_context(|| format!("cannot delete {}", entry.dir.display()))?;
+        let target =
+            entry.dir.read_link().ok().filter(|it| it.file_name() == entry.dir.file_name());
+        for dir in target.iter().chain([&entry.dir]) {
+            super::tree::remove(dir).with_context(|| format!("cannot delete {}", dir.display()))?;
+        }
     }
     create_home(entry)
 }
@@ -189,6 +193,16 @@ fn create_home(User { dir, uid, gid, .. }: &User) -> anyhow::Result<()> {
     // A home that an administrator has moved is theirs to manage.
     if dir.parent() != Some(Path::new(ROOT)) {
         return Ok(());
+    }
+    if !dir.try_exists()? {
+        // A link is left if its directory was deleted with an earlier installation.
+        super::tree::remove(dir)?;
+        if let Some(target) =
+            other_disk::homes().zip(dir.file_name()).map(|(homes, it)| homes.join(it))
+        {
+            DirBuilder::new().recursive(true).mode(0o700).create(&target)?;
+            symlink(target, dir)?;
+        }
     }
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     match fs::metadata(dir)?.uid() {

@@ -193,13 +193,21 @@ pub(crate) fn mount_read_only(path: &std::path::Path) -> io::Result<()> {
     mount(&path, libc::MS_BIND | libc::MS_REMOUNT | libc::MS_RDONLY | kept)
 }
 
-/// Makes the directory `source` also appear at `target`. Call it only after [`unshare_mounts`].
+/// Makes the directory `source` also appear at `target`: for the whole machine, unless [`unshare_mounts`] was called.
 pub(crate) fn bind(source: &std::path::Path, target: &std::path::Path) -> io::Result<()> {
     let [source, target] =
         [source, target].map(|it| CString::new(it.as_os_str().as_encoded_bytes()));
     let (source, target, flags) = (source?, target?, libc::MS_BIND | libc::MS_REC);
     // SAFETY: the paths outlive the call, and a bind mount takes no file system type or data.
     check(unsafe { libc::mount(source.as_ptr(), target.as_ptr(), ptr::null(), flags, ptr::null()) })
+        .map(drop)
+}
+
+/// Unmounts `target` as soon as it is no longer in use.
+pub(crate) fn detach(target: &std::path::Path) -> io::Result<()> {
+    let target = CString::new(target.as_os_str().as_encoded_bytes())?;
+    // SAFETY: the path outlives the call.
+    check(unsafe { libc::umount2(target.as_ptr(), libc::MNT_DETACH | libc::UMOUNT_NOFOLLOW) })
         .map(drop)
 }
 

@@ -2,6 +2,7 @@
 
 mod backup;
 mod certificates;
+mod http_port;
 mod machines;
 mod members;
 mod recover;
@@ -60,6 +61,8 @@ pub enum Action {
     Invite(machines::InviteArgs),
     /// Install a new version on all machines, one at a time, while jobs keep running
     Upgrade(upgrade::UpgradeArgs),
+    /// Move the dashboard and the HTTP API to another port, for example to leave 8000 to vLLM
+    HttpPort(http_port::HttpPortArgs),
     /// Create or renew the controllers' TLS certificates
     #[command(name = "certificates", alias = "init", after_help = INIT_EXAMPLES)]
     Init(InitArgs),
@@ -141,6 +144,7 @@ pub async fn run(action: Action, session: &mut Session<'_>) -> Result<(), Failur
         Action::Choose(args) => return machines::choose(args, session).await,
         Action::SetAside(action) => return set_aside::run(action, session).await,
         Action::Upgrade(args) => return upgrade::run(args, session).await,
+        Action::HttpPort(args) => return http_port::run(args, session).await,
         Action::Init(args) => return certificates::init(&args, session),
         Action::Status(watch) => return status(watch, session).await,
         Action::Add { id, address, wait } => {

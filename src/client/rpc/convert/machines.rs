@@ -5,9 +5,9 @@ use uuid::Uuid;
 use super::checks::{Checked, valid_name};
 use super::wire::{Malformed, Wire, invalid};
 use crate::api::machines::{
-    ChoiceEffects, ClusterChoice, FreshIds, KeyFiles, MachineHealth, MachineJoin, MachineJoined,
-    MachineOrders, MachineReport, MachineRole, MachineView, MachineWorker, ProgramChunk,
-    ProgramDownload, SetAside, SetAsideId, UpgradeOrder, UpgradeResult,
+    ChoiceEffects, ClusterChoice, FreshIds, HttpPortOrder, KeyFiles, MachineHealth, MachineJoin,
+    MachineJoined, MachineOrders, MachineReport, MachineRole, MachineView, MachineWorker,
+    ProgramChunk, ProgramDownload, SetAside, SetAsideId, UpgradeOrder, UpgradeResult,
 };
 use crate::rpc::proto;
 use drigs_core::model::{
@@ -30,15 +30,16 @@ message!(MachineReport <=> MachineReport {
 message!(MachineHealth <=> MachineHealth {
     feature_level, controller_program where is_hash, on_probation, room: room_bytes, unreachable, problems where short_problems,
     now: now_ms, is_damaged, contenders, revocations_digest, revocations,
-    set_aside where short_list::<SetAside>, former_clusters where cluster_ids,
+    set_aside where short_list::<SetAside>, former_clusters where cluster_ids, http_port, wants_hosts,
 });
 message!(SetAside <=> SetAside {
     name where short_text, size: size_bytes, note where short_text, error where short_texts::<Option<String>>,
 });
 message!(SetAsideId <=> SetAsideId { machine, name where short_text });
+message!(HttpPortOrder <=> HttpPortOrder { machine, port });
 message!(MachineOrders <=> MachineOrders {
     cluster_id, is_leader, members, candidates, start_controller, retire_controller, take_backups, upgrade, view,
-    contender, names, feature_level, fresh_ids, revocations, misses_candidates, delete_set_aside,
+    contender, names, feature_level, fresh_ids, revocations, misses_candidates, delete_set_aside, http_port, hosts,
 });
 message!((String, String) <=> MachineAddress { address, name });
 message!(FreshIds <=> FreshIds { job, attempt });

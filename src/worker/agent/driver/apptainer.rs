@@ -19,6 +19,7 @@ use super::{Work, native};
 use crate::data::attempt_dir::{DataDir, Launch};
 use crate::data::settings::apptainer::{Apptainer, EXEC, Instance, Settings};
 use crate::data::settings::setup::ENV_DIR;
+use crate::system::network;
 use crate::system::tool::{on_path, output};
 use drigs_core::model::Container;
 
@@ -36,6 +37,7 @@ pub fn settings(apptainer: &Apptainer, data: &DataDir, work: &Work, has_gpus: bo
         scratch: data.attempt(work.attempt).path().join(ENV_DIR),
         has_gpus: has_gpus && !work.gpus.is_empty(),
         instance: None,
+        pull_variables: network::variables(),
     }
 }
 

@@ -10,7 +10,10 @@ use crate::data::attempt_dir::{Held, Hooks, JobFiles, Launch};
 use crate::data::settings::checkpoints::Checkpoints;
 use crate::data::settings::command::DEFAULT_UMASK;
 pub use crate::system::env::is_inherited;
-use crate::system::env::{JOB_USER, LIBRARY_PATH, SERVICE_PORT, SERVICE_PREFIX, env_var, is_proxy};
+use crate::system::env::{
+    JOB_USER, LIBRARY_PATH, LOGIN_OWNER, SERVICE_PORT, SERVICE_PREFIX, env_var, is_proxy,
+};
+use crate::system::network::{self, is_certificate};
 use crate::system::{account::Account, env::NONCE};
 use drigs_core::model::{
     Collect as _, GpuUuid, Millis, ShellVariables, TaskId,
@@ -29,8 +32,13 @@ pub fn launch(work: &Work) -> Launch {
 
 /// Builds the command, environment and limits of a job that will run inside a container.
 pub fn launch_in_container(work: &Work) -> Launch {
-    let mut launch = launch(&container::adapt(work));
+    let adapted = container::adapt(work);
+    let mut launch = launch(&adapted);
     launch.env.retain(|name, url| work.env.contains_key(name) || !is_host_only_proxy(name, url));
+    // The worker's own paths are not valid there.
+    launch.env.retain(|name, _| {
+        !is_certificate(name) || adapted.env.contains_key(name) || work.variables.contains_key(name)
+    });
     launch
 }
 
@@ -99,8 +107,13 @@ fn environment(
     let is_users =
         |name: &str| work.env.keys().chain(captured.keys()).any(|it| it.eq_ignore_ascii_case(name));
     let mut env = inherited
-        .filter(|(name, _)| is_inherited(name) || (is_proxy(name) && !is_users(name)))
+        .filter(|(name, _)| {
+            is_inherited(name) || is_certificate(name) || (is_proxy(name) && !is_users(name))
+        })
         .into_map();
+    if is_anothers_job(work) {
+        env.extend([env_var(("DRIGS_CONFIG", String::from("/dev/null")))]);
+    }
     if work.steps.is_none() {
         env.extend(defaults(work));
     }
@@ -119,6 +132,9 @@ fn environment(
         env.insert(name, value);
     }
     env.extend(submit_context::explicit(&work.env));
+    if !work.env.keys().any(|it| it.eq_ignore_ascii_case("no_proxy")) {
+        network::add_bypass(&mut env);
+    }
     for name in RESOLVED_AT_START.into_iter().chain([SERVICE_PORT, SERVICE_PREFIX]) {
         env.extend(work.env.get(name).map(|value| env_var((name, value.clone()))));
     }
@@ -135,6 +151,11 @@ fn environment(
     env.extend(work.gang.iter().flat_map(Gang::env));
     env.extend(work.steps.iter().flat_map(|steps| steps.env.clone()));
     env
+}
+
+/// Whether the job runs under the worker's account, whose saved login is another user's than the job's.
+fn is_anothers_job(work: &Work) -> bool {
+    work.account.is_none() && env::var(LOGIN_OWNER).is_ok_and(|it| work.user.as_ref() != Some(&it))
 }
 
 /// Returns a job's default environment variables, such as `OMP_NUM_THREADS`, which the user can override. They are not used for a

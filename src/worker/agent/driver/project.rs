@@ -6,8 +6,8 @@ use super::{Work, path_text};
 use crate::data::cache::{self, Kind};
 use crate::data::settings::setup::{ENV_DIR, Entry, JobDirs, LocalDataset, Setup, UserVariables};
 use crate::data::{compile_caches, datasets, results};
-use crate::system::env::{CONTAINER_HOME, TMPDIR_PREFIX};
-use crate::system::programs;
+use crate::system::env::{CONTAINER_HOME, TMPDIR_PREFIX, is_portable};
+use crate::system::{network, programs};
 use crate::{data::attempt_dir::DataDir, system::account::Account};
 use drigs_core::model::{Assignment, Collect as _, JobSpec, UserName, submit_context};
 
@@ -40,6 +40,9 @@ pub fn plan(
     chosen.extend(submit_context::explicit(&spec.env));
     // Another job's `TMPDIR` is not passed on.
     chosen.retain(|_, value| !value.contains(TMPDIR_PREFIX));
+    if in_container {
+        mount_certificates(&chosen, work);
+    }
     let defaults = |dir: &Path| compile_caches::defaults(dir, assignment.nodes, &chosen);
     let mut targets = spec.container.iter().flat_map(|it| it.volumes.values());
     let has_own_home = work.env.contains_key("HOME")
@@ -120,4 +123,18 @@ pub fn caches(data: &DataDir, Assignment { spec, user, .. }: &Assignment) -> Vec
         entries.push(Entry::of_user(data, user));
     }
     entries
+}
+
+/// Gives a container the worker's certificate files, except for the variables that the user has `chosen`.
+fn mount_certificates(chosen: &submit_context::Variables, work: &mut Work) {
+    for name in network::CERTIFICATES {
+        let is_valid_inside =
+            work.env.contains_key(name) || chosen.contains_key(name) && is_portable(name);
+        let file = std::env::var(name).ok().and_then(|it| Path::new(&it).canonicalize().ok());
+        if let Some(file) = file.filter(|it| it.is_file() && !is_valid_inside) {
+            let target = format!("/.drigs-{}.pem:ro", name.to_lowercase());
+            let target = work.volumes.entry(path_text(&file)).or_insert(target);
+            work.variables.insert(name.to_owned(), target.trim_end_matches(":ro").to_owned());
+        }
+    }
 }

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use tracing::warn;
 
 use crate::data::attempt_dir::{DataDir, Launch, Scratch};
-use crate::system::env::{TMPDIR, TMPDIR_PREFIX};
-use crate::system::sys;
+use crate::system::env::{TMPDIR, TMPDIR_LINKS, TMPDIR_PREFIX};
+use crate::system::{other_disk, sys};
 use drigs_core::model::{JobSpec, submit_context};
 
 /// What this worker can provide.
@@ -49,6 +49,9 @@ impl ScratchPlanner {
         let needs_host = dirs.any(|it| Path::new(it).starts_with(SHM));
         Scratch {
             tmp: root.map(|it| it.join(format!("{TMPDIR_PREFIX}{:.10}", hash.as_str()))),
+            tmp_disk: root
+                .filter(|it| *it == Path::new(TMPDIR_LINKS))
+                .and_then(|_| other_disk::temp()),
             shared_memory: self.can_mount && launch.container.is_none() && !needs_host,
             working_dir: None,
         }

@@ -13,6 +13,7 @@ use std::{
 use tracing::warn;
 
 use super::{AttemptDir, output_files, record::TMP_LINK};
+use crate::system::env::TMPDIR_LINKS;
 use crate::system::{env::JOB_USER, space::Amount, tree};
 use drigs_core::model::{AttemptId, JobId, UserName};
 
@@ -183,7 +184,10 @@ impl Archive {
 pub(crate) fn remove_tmp(attempt: &Path) {
     let link = attempt.join(TMP_LINK);
     let Ok(path) = link.read_link() else { return };
-    if let Err(error) = tree::remove(&path).and_then(|()| tree::remove(&link)) {
+    let alias = Path::new(TMPDIR_LINKS).join(path.file_name().unwrap_or_default());
+    let removed =
+        if alias.read_link().is_ok_and(|it| it == path) { tree::remove(&alias) } else { Ok(()) };
+    if let Err(error) = tree::remove(&path).and(removed).and_then(|()| tree::remove(&link)) {
         warn!(path = %path.display(), %error, "cannot delete the TMPDIR of a finished attempt");
     }
 }

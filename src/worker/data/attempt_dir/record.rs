@@ -113,6 +113,9 @@ pub struct Launch {
 pub struct Scratch {
     /// The path for `TMPDIR`. If it exists, the shim adds a suffix.
     pub tmp: Option<PathBuf>,
+    /// The directory on another disk in which to create it. `tmp` is then a link of the same name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tmp_disk: Option<PathBuf>,
     pub shared_memory: bool,
     /// The directory to mount at the working directory's path, if that is the path of an earlier attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]

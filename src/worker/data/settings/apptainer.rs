@@ -36,6 +36,9 @@ pub struct Settings {
     pub(crate) has_gpus: bool,
     /// The container of the process; `None` if it runs on the host.
     pub instance: Option<Instance>,
+    /// The worker's variables for a pull. The shim has none of its own.
+    #[serde(default, skip_serializing_if = "Variables::is_empty")]
+    pub(crate) pull_variables: Variables,
 }
 
 /// One container.

@@ -8,7 +8,7 @@ use std::{env, os::unix::process::CommandExt as _, process::Command};
 use super::command::Invocation;
 use crate::data::attempt_dir::Launch;
 use crate::data::settings::apptainer::Instance;
-use crate::system::{env::is_portable, sys};
+use crate::system::{env::is_portable, network::is_certificate, sys};
 use drigs_client::api::{exec::EXEC_FAILED, step::StepContainer};
 use drigs_client::telemetry::print_stderr;
 use drigs_core::model::{Collect as _, submit_context::Variables};
@@ -60,7 +60,9 @@ fn run() -> Result<std::convert::Infallible, String> {
     let invocation = env.remove(INVOCATION).and_then(|json| serde_json::from_str(&json).ok());
     let invocation: Invocation = invocation.ok_or("this command is for internal use")?;
     let named = invocation.step_variables.clone().unwrap_or_default();
-    env.retain(|name, _| is_portable(name) || name == "TERM" || named.contains(name));
+    env.retain(|name, _| {
+        is_portable(name) && !is_certificate(name) || name == "TERM" || named.contains(name)
+    });
     env.retain(|_, value| !drigs_client::api::step::is_compile_cache(value));
     let mut argv = env::args().skip(2).collect();
     if let Some(warning) = invocation.wrap(&mut argv, &mut env)? {

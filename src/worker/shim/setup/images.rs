@@ -22,7 +22,7 @@ use crate::data::datasets::{FILL_LOCK, contents, reset};
 use crate::data::settings::apptainer::{Image, ImageConfig, Settings};
 use crate::data::settings::setup::Entry;
 use crate::system::account::Account;
-use crate::system::env::{JOB_USER, is_proxy};
+use crate::system::env::JOB_USER;
 use crate::system::sys::SingleThreaded;
 use drigs_core::model::{Collect as _, Container, Pull, submit_context::Variables};
 
@@ -31,8 +31,6 @@ const CONFIG: &str = "config.json";
 /// The job's variables that Apptainer gets for a pull.
 const REGISTRY_VARIABLES: [&str; 3] =
     ["APPTAINER_DOCKER_USERNAME", "APPTAINER_DOCKER_PASSWORD", "APPTAINER_NO_HTTPS"];
-/// The worker's variables that Apptainer gets for a pull, besides the proxies.
-const WORKER_VARIABLES: [&str; 3] = ["HOME", "SSL_CERT_FILE", "SSL_CERT_DIR"];
 const MAX_ERROR_CHARS: usize = 600;
 
 /// What the path of an image names.
@@ -162,10 +160,10 @@ fn unpack(
     let mut command = Command::new(&settings.apptainer.program);
     command.args(["--silent", "--nocolor", "build", "--fix-perms", "--sandbox"]).arg(&root);
     command.arg(if format.is_some() { image.clone() } else { format!("docker://{image}") });
-    let inherited = std::env::vars_os().filter(|(name, _)| {
-        name.to_str().is_some_and(|name| is_proxy(name) || WORKER_VARIABLES.contains(&name))
-    });
-    command.env_clear().envs(inherited).envs(launch.account.iter().flat_map(Account::env));
+    command
+        .env_clear()
+        .envs(&settings.pull_variables)
+        .envs(launch.account.iter().flat_map(Account::env));
     command.envs(REGISTRY_VARIABLES.iter().filter_map(|name| launch.env.get_key_value(*name)));
     command.envs(settings.apptainer.environment());
     command.envs(["APPTAINER_TMPDIR", "APPTAINER_CACHEDIR"].map(|name| (name, &temporary)));

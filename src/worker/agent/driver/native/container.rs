@@ -1,6 +1,7 @@
 //! Adapts the script and environment captured at submission to a job that runs in a container, where host paths are not valid.
 
-use crate::system::env::{SERVICE_PORT, SERVICE_PREFIX, is_portable, is_proxy};
+use crate::system::env::{SERVICE_PORT, SERVICE_PREFIX, is_portable};
+use crate::system::network::{has_password, is_proxy_url};
 use crate::{agent::driver::Work, shim::script::original_path};
 use drigs_core::model::Collect as _;
 use drigs_core::model::submit_context::{
@@ -37,7 +38,7 @@ pub fn adapt(work: &Work) -> Work {
 pub fn is_host_only_proxy(name: &str, url: &str) -> bool {
     let host = url.split_once("://").map_or(url, |(_, host)| host);
     let is_loopback = ["localhost", "127.", "[::1]"].iter().any(|it| host.starts_with(it));
-    is_proxy(name) && !name.eq_ignore_ascii_case("no_proxy") && (is_loopback || url.contains('@'))
+    is_proxy_url(name) && is_loopback || has_password(name, url)
 }
 
 fn script_command(work: &Work) -> Option<Vec<String>> {
