@@ -418,7 +418,7 @@ mod tests {
             ..docker()
         };
         let launch = docker.wrap(
-            Launch { nonce: "0123456789abcdef".to_owned(), ..native::launch(&work) },
+            Launch { nonce: "0123456789abcdef".to_owned(), ..native::launch_in_container(&work) },
             &work,
             &container,
         );
