@@ -39,7 +39,7 @@ class Directories(MachinesTest):
         for machine in (a, b):
             self.sh(f"mkdir p; echo 'echo code of {machine.name}' >p/train.sh; touch -d 2020-01-01 p", machine)
         a.drigs("worker", "drain", "a")
-        job, said = self.submit(f"cd p; drigs submit --parsable -G 1 -a 0-2 -- sh train.sh")
+        job, said = self.submit("cd p; drigs submit --parsable -G 1 -a 0-2 -- sh train.sh")
         self.assertRegex(said, r"runs only on a, because `\S+/p` is another directory on b;.*`--files \.`.*`--chdir DIR`")
         self.assertIn("drigs release", a.drigs("explain", job).stdout)
         a.drigs("worker", "resume", "a")
@@ -48,11 +48,9 @@ class Directories(MachinesTest):
         done = self.sh("cd p; drigs run -l worker=b -- sh train.sh")
         self.assertEqual(done.stdout, "code of b\n")
         self.assertRegex(done.stderr, r"(?s)may use the copy on b.*on b: the job runs in this worker's own")
-        for script in [
-            "cd p; drigs run -l worker=b --chdir . -- sh train.sh",
-            "cp .config/drigs/config.yaml own; echo 'placement: same-path' >>own; cd p; DRIGS_CONFIG=../own drigs run -l worker=b -- sh train.sh",
-        ]:
-            done = self.sh(script)
+        self.sh("cp .config/drigs/config.yaml own; echo 'placement: same-path' >>own")
+        for script in ["drigs run --chdir .", "DRIGS_CONFIG=../own drigs run"]:
+            done = self.sh(f"cd p; {script} -l worker=b -- sh train.sh")
             self.assertEqual((done.stdout, "warning" in done.stderr), ("code of b\n", False), script)
 
     def test_a_job_waits_for_a_restart_and_a_late_mount(self):
@@ -112,6 +110,8 @@ class Directories(MachinesTest):
         found, said = variables("drigs run -l worker=b -- env")
         self.assertEqual(found, {"PYTHONPATH": f"{self.shared}/lib:src", "WANDB_MODE": "offline"})
         self.assertIn(f"runs without `{home}/bin` of PATH, `{home}/lib` of PYTHONPATH, `{home}/hf` of HF_HOME", said)
+        away = self.sh(f"{shell} cd; PATH={self.shared}:$PATH drigs run -l worker=b -- env").stdout
+        self.assertEqual(["WANDB_MODE=offline" in away, f"\nPATH={self.shared}" in away], [True, False])
         self.assertEqual(variables("drigs run -l worker=a -e HF_HOME=/own -- tool")[0], {**paths, "HF_HOME": "/own"})
         for flags in ("--export NONE", "--files lib"):
             self.assertEqual(variables(f"touch lib/x; drigs run -l worker=a {flags} -- env")[0], {}, flags)

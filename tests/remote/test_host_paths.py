@@ -22,14 +22,15 @@ class HostPaths(ClusterTest):
         cluster = self.cluster
         project, venv = cluster.cwd / "project", cluster.cwd / "venv"
         project.mkdir()
-        for worker, path, options in [
-            (cluster.workers[1], project, {"cwd": project, "env": {}}),
-            (cluster.workers[0], venv, {"cwd": Path("/"), "env": {"VIRTUAL_ENV": str(venv)}}),
+        copy = rf"^drigs: warning: attempt \S+ on worker-2: the job runs in this worker's own `{project}`, [^;]+$"
+        for worker, path, options, said in [
+            (cluster.workers[1], project, {"cwd": project, "env": {}}, copy),
+            (cluster.workers[0], venv, {"cwd": Path("/"), "env": {"VIRTUAL_ENV": str(venv)}}, "^$"),
         ]:
             worker.shell(f"mkdir -p {path}")
             job = self.submit_with_preference("-a", "0-3", "-c", "16", "--", "true", **options)
             cluster.drigs("update", job, "--begin", "now")
-            self.assertEqual(cluster.drigs("wait", job).stderr, "")
+            self.assertRegex(cluster.drigs("wait", job).stderr, said)
             tasks = cluster.json("inspect", job)["task_list"]
             self.assertEqual([(it["worker_names"], it["attempt"]) for it in tasks], [([worker.name], 1)] * 4)
 

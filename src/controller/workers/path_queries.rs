@@ -17,7 +17,7 @@ use drigs_core::level::EXACT_RESULTS_LEVEL;
 use drigs_core::model::submit_context::{NEEDS_DIRECTORY, SHELL_VARIABLES};
 use drigs_core::model::{
     Capabilities, Collect as _, DirectoryId, DirectoryMatch, HostPaths, IndexSet, JobSpec,
-    MissingPaths, UserName, WorkerId, is_default,
+    MissingPaths, ShellVariables, UserName, WorkerId, is_default,
 };
 use drigs_core::scheduler::directory::{self, PathAnswer};
 use drigs_core::scheduler::preferred_workers;
@@ -133,10 +133,13 @@ impl PathQueries {
             return raft.read(|state| by_paths(state, spec, &answers));
         };
         let choice = raft.read(|state| directory::choose(state, spec, id, &answers));
-        if !choice.is_known {
-            // The shell of a machine outside the lab would hide the workers' programs.
-            spec.env.remove(SHELL_VARIABLES);
-        }
+        // Away from the submitter's directory, that shell's PATH would hide the worker's own programs, such as a notebook's Python.
+        let is_away = choice.workers.is_empty() && !id.allows_copies;
+        let shell = ShellVariables::of(&spec.env).filter(|_| choice.is_known);
+        match shell.map(|it| it.without(&|name| is_away && name == "PATH")) {
+            Some(shell) => spec.env.insert(SHELL_VARIABLES.to_owned(), shell.to_json()),
+            None => spec.env.remove(SHELL_VARIABLES),
+        };
         if choice.workers.is_empty() {
             let preference = raft.read(|state| by_paths(state, spec, &answers));
             return Preference { warning: choice.warning, ..preference };

@@ -163,13 +163,9 @@ impl Choice<'_> {
         ];
         let causes = causes.map(|(kind, text)| Some(format!("{text} {}", list(left_out, kind)?)));
         let causes = Vec::from_iter(causes.into_iter().flatten()).join(", and ");
-        let limit = (!causes.is_empty()).then(|| {
+        (!causes.is_empty()).then(|| {
             let workers = names(self.state, workers);
             format!("the job runs only on {workers}, because `{path}` {causes}; to use all workers, {REMEDY}")
-        });
-        let read_only = list(workers, Some(DirectoryMatch::ReadOnly)).map(|workers| {
-            format!("the job's account on {workers} cannot write to `{path}`; `--files .` gives it a copy that it can write to")
-        });
-        limit.into_iter().chain(read_only).reduce(|a, b| format!("{a}; {b}"))
+        })
     }
 }

@@ -12,7 +12,7 @@ use crate::level::{
     FIRST_LEVEL, PER_USER_KEYS, PROTECTION_LEVEL, REQUEUE_DEPENDENCIES, REQUEUE_FILES,
     RETENTION_LEVEL, RULES, SHARED_CLUSTER_LEVEL, WORKER_TIMES,
 };
-use crate::model::submit_context::NEEDS_DIRECTORY;
+use crate::model::submit_context::{DEFAULT_CPUS, NEEDS_DIRECTORY};
 use crate::model::{
     Attempt, AttemptId, Collect as _, DEFAULT_FAILOVER, DependencyKind, EndReason, Ending,
     FirstFailure, GpuFaults, Hold, IdempotencyKey, IndexSet, Job, JobId, JobSpec, Millis,
@@ -34,8 +34,11 @@ impl State {
         let added_files = spec.take_added_files();
         let left_out = spec.project.as_mut().map(|it| std::mem::take(&mut it.left_out));
         let git = spec.take_git();
-        let has_origin = self.counters.feature_level >= EXISTING_LABS;
-        let origin = if has_origin { spec.take_origin() } else { Vec::new() };
+        let mut origin = Vec::new();
+        if self.counters.feature_level >= EXISTING_LABS {
+            origin = spec.take_origin();
+            origin.extend(spec.env.remove_entry(DEFAULT_CPUS));
+        }
         let whole = Digest::of(&(&spec, &user));
         let (own_key, digest) = match self.counters.feature_level >= PER_USER_KEYS {
             true => (key.scoped_to(&user), digest_without_begin(&spec, &user).unwrap_or(whole)),
