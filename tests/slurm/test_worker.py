@@ -212,6 +212,10 @@ class Containers(unittest.TestCase):
             done = cluster.run("srun", *flags, "sh", "-c", 'echo "$GIVEN"; exit 4', env={"GIVEN": "a b"}, token=token, check=False)
             self.assertEqual((done.returncode, done.stdout), (4, "a b\na b\n"))
 
+            command = "srun", "--container-image=small", "--container-mount-home", "sh", "-c", "touch ~/saved"
+            cluster.run(*command, env={"HOME": str(cluster.cwd)}, token=token)
+            self.assertTrue((cluster.cwd / "saved").exists())
+
             task = 'trap "sleep 1; touch stopped-$SLURM_PROCID; exit" TERM; touch started-$SLURM_PROCID; while :; do sleep 0.1; done'
             job = cluster.sbatch(*flags, input=f"#!/bin/sh\nsrun sh -c '{task}'", token=token)
             wait_for("both tasks", lambda: len(list(cluster.cwd.glob("started-*"))) == 2)
