@@ -294,8 +294,9 @@ pub fn list(data: &DataDir, kind: Kind) -> Vec<Entry> {
     entries
 }
 
+/// Opens a lock file. On NFS, a shared lock needs a readable descriptor, and an exclusive one a writable descriptor.
 pub fn open(path: &Path) -> io::Result<File> {
-    OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)
+    OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)
 }
 
 fn modified(path: &Path) -> Option<SystemTime> {
