@@ -1,6 +1,10 @@
 //! `drigs leave`: hands over the machine's controller, removes its worker from the cluster, and uninstalls it.
 
-use std::{fs, path::PathBuf, time::Duration};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use anyhow::{Context as _, bail, ensure};
 use tokio::time::{Instant, sleep, timeout};
@@ -114,13 +118,12 @@ pub async fn abandon(layout: &Layout, settings: Settings, is_restored: bool) -> 
     if is_restored {
         return clear(layout, Confirmed::default()).map(drop);
     }
-    layout.entries().iter().try_for_each(|it| remove(it))
+    remove_entries(layout, &new_archive(layout))
 }
 
 /// Empties the stopped machine's directory, and returns the new directory in it with all that must stay.
 fn clear(layout: &Layout, confirmed: Confirmed) -> anyhow::Result<PathBuf> {
-    let archive =
-        layout.root.join(jiff::Timestamp::now().strftime("left-%Y%m%dT%H%M%S").to_string());
+    let archive = new_archive(layout);
     create_dir(&archive, Readers::Owner)?;
     let mut kept = vec![layout.set_aside()];
     kept.extend((!confirmed.backups).then(|| layout.backups()));
@@ -141,7 +144,30 @@ fn clear(layout: &Layout, confirmed: Confirmed) -> anyhow::Result<PathBuf> {
     if layout.worker().symlink_metadata().is_ok() {
         rename(&layout.worker(), &archive.join("worker"))?;
     }
-    layout.entries().iter().try_for_each(|it| remove(it)).map(|()| archive)
+    remove_entries(layout, &archive).map(|()| archive)
+}
+
+fn new_archive(layout: &Layout) -> PathBuf {
+    layout.root.join(jiff::Timestamp::now().strftime("left-%Y%m%dT%H%M%S").to_string())
+}
+
+/// Deletes the machine's files. Programs that still run are moved to `archive`, so that the machine can join again.
+fn remove_entries(layout: &Layout, archive: &Path) -> anyhow::Result<()> {
+    layout.entries().iter().try_for_each(|path| match remove(path) {
+        Err(_) if *path == layout.programs() && has_only_deleted_files(path) => {
+            create_dir(archive, Readers::Owner)?;
+            rename(path, &archive.join("programs"))
+        }
+        removed => removed,
+    })
+}
+
+/// NFS keeps a deleted program as `.nfs…` while it runs, as this one may. Its directory cannot be removed until then.
+fn has_only_deleted_files(path: &Path) -> bool {
+    match fs::read_dir(path) {
+        Ok(mut all) => all.all(|it| it.is_ok_and(|it| has_only_deleted_files(&it.path()))),
+        Err(_) => path.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(b".nfs")),
+    }
 }
 
 /// Ends the machine's membership, while its agent still runs.
