@@ -45,7 +45,7 @@ CHAOS = {
     "clocks": "lab --machines 1,2,3 --faults 200 --faults-per-lab 12 --parallel 4",
 }
 SIMULATION_SEEDS = {"many": 1500, "roles": 300, "clocks": 300}
-SYSTEMD_SCENARIOS = ["units", "package", "lab", "maintenance", "protection", "memory"]
+SYSTEMD_SCENARIOS = ["units", "package", "lab", "maintenance", "protection", "memory", "nfs"]
 # Bash scripts. $built has the built programs, and $scratch is a new directory, which a failure leaves for inspection.
 SCRIPTS = {
     "careless/default": "chaos-tests/careless",
