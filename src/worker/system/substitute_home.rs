@@ -15,7 +15,7 @@ use std::{
 use tokio::{task::JoinHandle, time::timeout};
 use tracing::warn;
 
-use super::private_account;
+use super::{other_disk, private_account};
 use drigs_client::spawn_blocking;
 
 /// Looks for homes, with at most one thread for each account on a file system that hangs.
@@ -74,7 +74,10 @@ fn create(name: &str, uid: u32, gid: u32) -> io::Result<Option<String>> {
     if !private_account::has_regular_account(name)? {
         return Ok(None);
     }
-    let dir = private_account::records()?.with_file_name(directory_name(uid));
+    let dir = match other_disk::homes() {
+        Some(homes) => homes.join(directory_name(uid)),
+        None => private_account::records()?.with_file_name(directory_name(uid)),
+    };
     DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
     lchown(&dir, Some(uid), Some(gid))?;
     Ok(Some(dir.to_string_lossy().into_owned()))
