@@ -75,7 +75,9 @@ class Origin:
         if self._export is not None:
             return {directory.DIRECTORY_ID: found}
         has_path = names.isdisjoint(INTERPRETER_VARIABLES)
-        variables = directory.shell_variables(os.environ, lambda name: name in names or (name == "PATH" and not has_path))
+        roots = [root for _, root in sorted(_active_environments().items())] if has_path else []
+        skipped = names if has_path else names | {"PATH"}
+        variables = directory.shell_variables(os.environ, skipped.__contains__, roots, self._allows_copies)
         return {directory.DIRECTORY_ID: found, directory.SHELL_VARIABLES: variables}
 
 

@@ -8,7 +8,7 @@ import json
 import os
 import re
 import select
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 DIRECTORY_ID, SHELL_VARIABLES = "DRIGS_DIRECTORY_ID", "DRIGS_SHELL_VARIABLES"
@@ -55,8 +55,8 @@ def identity(path: str, allows_copies: bool) -> str | None:
     return json.dumps(fields, separators=(",", ":"))
 
 
-def shell_variables(shell: Mapping[str, str], is_set: Callable[[str], bool]) -> str:
-    """Returns the value of `DRIGS_SHELL_VARIABLES`, without the variables for which `is_set` holds."""
+def shell_variables(shell: Mapping[str, str], is_set: Callable[[str], bool], roots: Sequence[str], allows_copies: bool) -> str:
+    """Returns the value of `DRIGS_SHELL_VARIABLES`, without the variables for which `is_set` holds. `roots` are the Python environments."""
     values, access = {}, {}
     for name in (*SEARCH_PATHS, *INSTALLATIONS, *CACHES, *SWITCHES):
         value = shell.get(name, "")
@@ -67,7 +67,9 @@ def shell_variables(shell: Mapping[str, str], is_set: Callable[[str], bool]) -> 
             found = _access(path) if path.startswith("/") and name not in SWITCHES else "read"
             if found != "read" and (found != "write" or name in CACHES):
                 access[path] = found
-    return json.dumps({"values": values, "access": access}, separators=(",", ":"))
+    paths = [] if allows_copies else [*roots, *values.get("PYTHONPATH", "").split(":")]
+    code = [json.loads(text) for it in paths if it.startswith("/") and (text := identity(it, False))]
+    return json.dumps({"values": values, "access": access, "code": code}, separators=(",", ":"))
 
 
 def is_about_origin(warning: str) -> bool:

@@ -112,6 +112,10 @@ class Directories(MachinesTest):
         self.assertIn(f"runs without `{home}/bin` of PATH, `{home}/lib` of PYTHONPATH, `{home}/hf` of HF_HOME", said)
         away = self.sh(f"{shell} cd; PATH={self.shared}:$PATH drigs run -l worker=b -- env").stdout
         self.assertEqual(["WANDB_MODE=offline" in away, f"\nPATH={self.shared}" in away], [True, False])
+        self.assertNotIn("worker's own", said)
+        self.sh("mkdir lib", self.b)
+        self.assertIn(f"Python uses this worker's own `{home}/lib`, which", variables("drigs run -l worker=b -- env")[1])
+        self.assertNotIn("warning", variables("drigs run -l worker=a -- env")[1])
         self.assertEqual(variables("drigs run -l worker=a -e HF_HOME=/own -- tool")[0], {**paths, "HF_HOME": "/own"})
         for flags in ("--export NONE", "--files lib"):
             self.assertEqual(variables(f"touch lib/x; drigs run -l worker=a {flags} -- env")[0], {}, flags)

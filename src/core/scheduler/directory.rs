@@ -75,7 +75,7 @@ pub fn choose(
     let workers = Some(choice.best(&with_directory, |it| it.environments));
     let workers = workers.filter(|it| choice.can_run(it)).unwrap_or(with_directory.clone());
     let is_connected = |it: &&WorkerId| state.workers.get(*it).is_some_and(|it| it.is_connected());
-    let left_out = suitable.difference(&with_directory).filter(is_connected).copied().into_set();
+    let left_out = suitable.difference(&workers).filter(is_connected).copied().into_set();
     DirectoryChoice {
         preferred: index_set(&choice.best(&workers, |it| it.cached_datasets)),
         warning: choice.warning(&id.path, &(&workers & &suitable), &left_out),
@@ -159,13 +159,18 @@ impl Choice<'_> {
             (Some(DirectoryMatch::Copy), "is another directory on"),
             (Some(DirectoryMatch::Missing), "is missing on"),
             (Some(DirectoryMatch::ReadOnly), "is not writable for the job on"),
+            (Some(DirectoryMatch::Same), "comes without your Python environment or datasets on"),
             (None, "is not yet confirmed on"),
         ];
         let causes = causes.map(|(kind, text)| Some(format!("{text} {}", list(left_out, kind)?)));
         let causes = Vec::from_iter(causes.into_iter().flatten()).join(", and ");
+        let lacks_only_environment =
+            left_out.iter().all(|it| found(it) == Some(DirectoryMatch::Same));
+        let remedy =
+            if lacks_only_environment { "provide those there, or add `--project`" } else { REMEDY };
         (!causes.is_empty()).then(|| {
             let workers = names(self.state, workers);
-            format!("the job runs only on {workers}, because `{path}` {causes}; to use all workers, {REMEDY}")
+            format!("the job runs only on {workers}, because `{path}` {causes}; to use all workers, {remedy}")
         })
     }
 }

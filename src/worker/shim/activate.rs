@@ -34,7 +34,9 @@ pub fn activate_with_shell(env: &mut Variables) -> (Vec<String>, Option<String>)
         true => Access::None,
         false => directory_identity::access(path),
     };
-    (notices, shell.apply(env, &inherited, &access))
+    let left_out = shell.apply(env, &inherited, &access);
+    let copies = shell.copy_warning(&|path| directory_identity::read(path).ok());
+    (notices, copies.into_iter().chain(left_out).reduce(|a, b| format!("{a}; {b}")))
 }
 
 /// Activates the venv or conda environment that was recorded at submission, by updating the job's environment variables. Returns

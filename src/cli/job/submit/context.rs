@@ -82,7 +82,10 @@ impl Origin {
                     || spec.remote().secrets.iter().any(|it| it == name)
                     || (name == "PATH" && !self.has_path)
             };
-            let selected = ShellVariables::select(&shell(), &is_set, &access);
+            let mut selected = ShellVariables::select(&shell(), &is_set, &access);
+            if !id.allows_copies {
+                selected.identify_code(&spec.env, &|it| read(it).ok());
+            }
             spec.env.insert(submit_context::SHELL_VARIABLES.to_owned(), selected.to_json());
         }
         Ok(())

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::submit_context::{SHELL_VARIABLES, Variables};
+use crate::model::submit_context::{CONDA_PREFIX, SHELL_VARIABLES, VIRTUAL_ENV, Variables};
+use crate::model::{DirectoryId, DirectoryMatch};
 
 /// Variables that list directories to search. `python/drigs/directory.py` and `docs/reference/job-variables.md` have the same lists.
 const SEARCH_PATHS: [&str; 4] = ["PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "NLTK_DATA"];
@@ -40,6 +41,8 @@ pub struct ShellVariables {
     values: Variables,
     /// The submitter's access to the absolute paths in `values`, unless that is [`Access::Read`].
     access: BTreeMap<String, Access>,
+    /// The directories from which Python imports, besides the working directory.
+    code: Vec<DirectoryId>,
 }
 
 impl ShellVariables {
@@ -64,6 +67,28 @@ impl ShellVariables {
             }
         }
         selected
+    }
+
+    /// Records the identity of the Python environments in a job's `env`, and of the entries of `PYTHONPATH`.
+    pub fn identify_code(&mut self, env: &Variables, read: &dyn Fn(&str) -> Option<DirectoryId>) {
+        let roots = [CONDA_PREFIX, VIRTUAL_ENV].into_iter().filter_map(|name| env.get(name));
+        let paths = roots.map(String::as_str).chain(entries(&self.values, "PYTHONPATH"));
+        self.code = paths.filter(|it| it.starts_with('/')).filter_map(read).collect();
+    }
+
+    /// Returns a warning if a worker has its own copy of a directory from [`ShellVariables::identify_code`].
+    pub fn copy_warning(&self, read: &dyn Fn(&str) -> Option<DirectoryId>) -> Option<String> {
+        let is_copy = |own: &&DirectoryId| {
+            read(&own.path).is_some_and(|it| {
+                own.compare(&it) == DirectoryMatch::Copy && !own.is_on_machine_of(&it)
+            })
+        };
+        let copies = Vec::from_iter(self.code.iter().filter(is_copy));
+        let paths = Vec::from_iter(copies.iter().map(|it| format!("`{}`", it.path))).join(", ");
+        let host = &copies.first()?.host;
+        Some(format!(
+            "Python uses this worker's own {paths}, which can differ from what your shell has on {host}"
+        ))
     }
 
     pub fn to_json(&self) -> String {

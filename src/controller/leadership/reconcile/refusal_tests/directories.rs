@@ -60,7 +60,7 @@ fn the_submission_names_the_workers_that_are_left_out() {
         ("", "B S C", "b", "only on b"),
         ("", "R R C", "a b", "only on a, b"),
         ("", "R R R", "a b c", ""),
-        ("", "Se S S", "b c", ""),
+        ("", "Se S S", "b c", "comes without your Python environment or datasets on a;"),
         ("", "Se Se C", "a b", "only on a, b"),
         ("", "Sd C Cd", "a b c", "cannot run on the workers that have your directory `/p`"),
         ("", "M C M", "a b c", "so it may use the copy on b,"),
@@ -72,7 +72,10 @@ fn the_submission_names_the_workers_that_are_left_out() {
         let said = submit(&mut cluster, &format!("array 0-8 {options}"), words);
         assert_eq!(cluster.run_on(), workers, "{words}");
         assert!(said.contains(warning) && said.is_empty() == warning.is_empty(), "{words}: {said}");
-        assert!(said.is_empty() || said.contains("`--files .`"), "{said}");
+        assert!(
+            said.is_empty() || said.contains("`--files .`") || said.contains("`--project`"),
+            "{said}"
+        );
     }
 }
 
