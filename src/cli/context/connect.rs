@@ -67,6 +67,7 @@ pub(crate) struct Config {
     /// The default for `--export`.
     pub(crate) export: Option<String>,
     #[serde(default)]
+    #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
     pub(crate) placement: Placement,
 }
 
