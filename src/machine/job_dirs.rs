@@ -56,7 +56,7 @@ pub fn variables(layout: &Layout) -> Env {
     usable.map(|(name, dir)| (name.to_owned(), dir.display().to_string())).collect()
 }
 
-/// Undoes the mount of a machine that has stopped.
+/// Unmounts the jobs' temporary directory from below `/tmp`. Call it after the machine's daemons have stopped.
 pub fn release(layout: &Layout) -> anyhow::Result<()> {
     let target = mount_point(layout);
     if is_mounted(layout) {

@@ -90,7 +90,7 @@ impl Layout {
         Layout::at(PathBuf::from("/var/lib/drigs"))
     }
 
-    /// Returns the directory that any other account uses without `--dir`. Lab machines often share their home directories.
+    /// Returns the default directory of an account other than root. It has the host's name, because machines may share a home.
     pub fn personal() -> anyhow::Result<Layout> {
         Ok(Layout::at(user_dir("XDG_STATE_HOME", ".local/state")?.join("drigs").join(host_name())))
     }

@@ -258,7 +258,7 @@ pub struct MachineOrders {
     pub misses_candidates: bool,
     /// The name of the [`SetAside`] to delete.
     pub delete_set_aside: Option<String>,
-    /// The new port of the machine's HTTP API.
+    /// The port to which `drigs cluster http-port` moves this machine's HTTP API. `None` keeps the current one.
     pub http_port: Option<u16>,
     /// The names and addresses of the cluster's machines, which jobs reach without a proxy.
     pub hosts: Vec<String>,
@@ -323,7 +323,7 @@ impl ProgramChunk {
 pub struct ProgramDownload {
     /// The path in the URL.
     pub path: String,
-    /// In hexadecimal, as `sha256sum` prints it.
+    /// The program's SHA-256 hash in hexadecimal, as `sha256sum` prints it.
     pub sha256: String,
     pub size: u64,
     /// As `uname -m` prints it.

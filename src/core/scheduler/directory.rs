@@ -11,7 +11,7 @@ use crate::{
     state::State,
 };
 
-/// A worker's answer about the paths of a job.
+/// What a worker reports about a job's working directory, Python environments and datasets when the leader asks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PathAnswer {
     pub missing: MissingPaths,

@@ -21,7 +21,7 @@ pub const HOSTS_VARIABLE: &str = "DRIGS_HOSTS_FILE";
 const NO_PROXY: [&str; 2] = ["no_proxy", "NO_PROXY"];
 /// Python ignores networks such as `127.0.0.0/8`, and httpx fails on `[::1]`.
 const LOOPBACK: [&str; 4] = ["localhost", "127.0.0.1", "::1", "0.0.0.0"];
-/// Programs match the end of a host's name, so an entry for a machine named `ai` would also cover `wandb.ai`.
+/// Machines with these names are left out of `no_proxy`. Its entries match by suffix, so `ai` would also cover `wandb.ai`.
 const TOP_LEVEL_DOMAINS: [&str; 16] = [
     "ai", "app", "cloud", "cn", "co", "com", "de", "dev", "edu", "gov", "io", "ml", "net", "org",
     "sh", "uk",

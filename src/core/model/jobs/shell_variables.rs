@@ -186,7 +186,7 @@ mod tests {
         pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
     }
 
-    /// A path's first letter is the submitter's access, and its second the job's.
+    /// Test paths encode two access levels: `/wr` is writable for the submitter (`letter` 0), and only readable for the job (1).
     fn access(path: &str, letter: usize) -> Access {
         match path.as_bytes()[1 + letter] {
             b'n' => Access::None,
