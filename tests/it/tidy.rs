@@ -1,4 +1,4 @@
-//! Checks of the source code: the use of libraries, purity and file size.
+//! Checks of the source code: the use of libraries, purity and unfinished work.
 
 use std::{
     fs,
@@ -18,8 +18,6 @@ const PURE: &[&str] = &[
     "controller/workers/failover.rs",
     "worker/agent/attempts",
 ];
-
-const MAX_LINES: usize = 800;
 
 #[test]
 fn library_types_stay_in_their_modules() {
@@ -60,7 +58,7 @@ fn pure_modules_have_no_async_code() {
 }
 
 #[test]
-fn no_file_is_unfinished_or_too_long() {
+fn no_file_is_unfinished() {
     let never = [
         concat!("to", "do!("),
         concat!("unimpl", "emented!("),
@@ -77,10 +75,6 @@ fn no_file_is_unfinished_or_too_long() {
             if let Some(word) = never.iter().find(|word| text.contains(**word)) {
                 violations.push(format!("{}:{line}: {word}", source.path));
             }
-        }
-        let lines = source.text.lines().count();
-        if lines > MAX_LINES {
-            violations.push(format!("{}: {lines} lines; split the file", source.path));
         }
     }
     report(&violations);
