@@ -3,10 +3,7 @@
 use std::{
     fs::File,
     io,
-    os::{
-        fd::{AsFd, OwnedFd},
-        unix::net::UnixDatagram,
-    },
+    os::fd::{AsFd, OwnedFd},
     rc::Rc,
     time::Duration,
 };
@@ -18,64 +15,44 @@ use super::{
     checkpoint_signal,
     exec::{ExecListener, StepListener},
     gate::Gate,
-    grace::Grace,
     hook,
     inbox::Inbox,
     lease::{Lease, lost_grace},
     limits::{self, Limits, Reading},
     mask::Masker,
     members::Members,
-    oom_kills::{OomKills, OwnLimit},
+    outcome::{Outcome, to_millis},
     output::CHECK_INTERVAL,
     progress::ProgressSender,
     results::Follower,
     reuse::{ANNOUNCE_DELAY, Reuse},
     scratch, shutdown,
     start::{self, StartError},
-    stop::{Escalation, StopStep},
-    stop_message,
+    stop::StopStep,
+    stopper::{Stopper, Target},
     tracker::Tracker,
     tree,
     watchdog::Watchdog,
 };
 use crate::data::attempt_dir::{
-    AttemptDir, DataDir, Ended, Exit, Launch, StopCause, Stopped, Tree, Unsynced, create_private,
-    orphans, write_line,
+    AttemptDir, DataDir, Launch, StopCause, Tree, Unsynced, create_private, write_line,
 };
-use crate::data::control::{AGENT_SOCKET, ToAgent, notify_agent};
+use crate::data::control::{ToAgent, notify_agent};
 use crate::data::secrets;
 use crate::data::settings::setup::SETUP_DONE;
-use crate::data::symptom::{Finding, Symptom};
 use crate::system::cgroup::Group;
 use crate::system::clock::{BootTime, wall_clock};
-use crate::system::env::INTERACTIVE;
-use crate::system::sys::{self, SingleThreaded, Usage};
+use crate::system::sys::{self, SingleThreaded};
 use drigs_client::telemetry::print_stderr;
-use drigs_core::model::{Millis, Timestamp, submit_context::Variables};
+use drigs_core::model::{Millis, submit_context::Variables};
 
-/// How long the other ranks may keep running after one rank fails. The first rank to exit may only have noticed a peer's crash,
-/// so this gives that peer time to exit with its own error.
-const RANK_FAILURE_DELAY: Millis = Millis::from_secs(1);
-/// How long a job's background processes may keep running after its main process exits, such as a `tee` with output left to write.
-const BACKGROUND_GRACE: Millis = Millis::from_secs(2);
-const BACKGROUND_NOTICE: &str = "stopping background processes that outlived the job's command; end the script with `wait` to let them finish";
 const FREEZE_NOTICE: &str = "job paused, because its worker has no contact with the controllers; it resumes when contact returns, unless it has restarted on another worker";
-/// If a distributed job fails within this time of its start and prints that `MASTER_PORT` is in use, the failure is reported as a
-/// port conflict. Later, it counts as an ordinary job failure.
-const RENDEZVOUS_WINDOW: Millis = Millis::from_secs(600);
 /// Timeout of `docker inspect`.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of one `docker rm`.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Total time for which the removal of a container is retried.
 const REMOVE_RETRY_PERIOD: Millis = Millis::from_secs(60);
-/// A shell exits with 128 + N when its command is killed by signal N.
-const SIGNAL_BASE: i32 = 128;
-/// Peak resident memory, in bytes, below which a job is assumed not to be a victim of the OOM killer, which picks large processes.
-const MIN_OOM_VICTIM: u64 = 64 << 20;
-const KILL: i32 = Signal::KILL.as_raw();
-/// The exit code with which a shell reports SIGKILL.
-const KILLED: i32 = SIGNAL_BASE + KILL;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
@@ -110,26 +87,15 @@ pub struct Shim {
     /// How many of the job's main processes (one per rank) had exited at the last check. Used to notice new exits.
     exits_seen: usize,
     started: BootTime,
-    started_at: Timestamp,
-    usage: Usage,
-    oom_kills: OomKills,
-    own_limit: OwnLimit,
-    /// The job's result, once known.
-    exit: Option<Exit>,
-    stopped: Option<Stopped>,
-    stopped_at: Option<Timestamp>,
+    outcome: Outcome,
     lost_contact: bool,
     lease: Lease,
     /// Whether the job was paused at the last check.
     is_paused: bool,
     tracker: Tracker,
-    escalation: Option<Escalation>,
-    grace: Grace,
+    stopper: Stopper,
     /// A signalfd that is readable while a signal is pending.
     signals: OwnedFd,
-    /// Whether the job has ever been seen with a SIGTERM handler. During a system shutdown, such a job can exit with any code,
-    /// even 0. Its exit is therefore reported only after checking whether the machine is shutting down.
-    handles_sigterm: bool,
 }
 
 impl Shim {
@@ -147,8 +113,7 @@ impl Shim {
         let mut locks = setup::open(dir, &launch)?;
         scratch::create_tmp(dir, &mut launch).map_err(StartError::runtime_dir)?;
         let compiled = scratch::open_compile_caches(dir, &mut launch, boot_id)?;
-        let own_limit = OwnLimit::watch(&launch);
-        let oom_kills = OomKills::watch(launch.groups.iter().map(|group| &*group.path), started);
+        let outcome = Outcome::watch(&launch, started, started_at);
         let signals = sys::signal_fd()?;
         let steps = StepListener::bind(data, boot_id, &mut launch);
         let mut inbox = Inbox::new(data, dir, boot_id);
@@ -186,20 +151,12 @@ impl Shim {
             _env_file: env_file,
             exits_seen: 0,
             started,
-            started_at,
-            usage: Usage::default(),
-            oom_kills,
-            own_limit,
-            exit: None,
-            stopped: None,
-            stopped_at: None,
+            outcome,
             lost_contact: false,
             lease,
             is_paused: false,
-            escalation: None,
-            grace: Grace::default(),
+            stopper: Stopper::default(),
             signals,
-            handles_sigterm: false,
         })
     }
 
@@ -214,17 +171,17 @@ impl Shim {
             self.wait_for_signal(self.next_timeout(CHECK_INTERVAL));
         }
         loop {
-            self.handles_sigterm = self.handles_sigterm || self.members.any_handles(Signal::TERM);
+            self.outcome.check_sigterm_handler(&self.members);
             let has_children = self.reap();
             let now = BootTime::now();
             self.members.copy_output();
             let is_ready = self.check_setup(now);
             if !has_children {
-                let deadline = self.shutdown_deadline();
+                let deadline = self.outcome.shutdown_deadline(&self.data);
                 if deadline.is_some() {
                     self.announce(reuse)?;
                     if shutdown::system_is_stopping() {
-                        self.blame_shutdown();
+                        self.outcome.blame_shutdown();
                     }
                 }
                 // The container goes first: a restart of Docker is only noticed while its daemon is down.
@@ -244,10 +201,10 @@ impl Shim {
                 self.check_limits(now);
                 self.send_results();
             }
-            if self.escalation.is_some() {
+            if self.stopper.is_stopping() {
                 self.members.take_gates().for_each(Gate::cancel);
             }
-            self.oom_kills.forget_old(now);
+            self.outcome.forget_old_oom_kills(now);
             if self.escalate(now) == Some(StopStep::GiveUp) {
                 return self.finish(proof, Tree::Unkillable(pids_alive()), reuse);
             }
@@ -255,7 +212,7 @@ impl Shim {
             if self.launch.is_standby() && self.members.signalled && tree::alive().len() == 1 {
                 self.members.signal(Signal::KILL);
             }
-            let interval = self.grace.check(&self.steps).unwrap_or(CHECK_INTERVAL);
+            let interval = self.stopper.check_container(&self.steps).unwrap_or(CHECK_INTERVAL);
             self.wait_for_signal(self.next_timeout(interval));
         }
     }
@@ -272,7 +229,7 @@ impl Shim {
         // Without the socket, the files still work.
         let _ = self.inbox.listen();
         self.exec = ExecListener::bind(&self.dir);
-        if self.exit.is_some() {
+        if self.outcome.exit().is_some() {
             self.exec.close();
         }
         for process in self.members.processes() {
@@ -301,45 +258,21 @@ impl Shim {
         }
     }
 
-    /// Returns the time until which the supervisor (this process) delays recording a job's exit, to see whether a system shutdown
-    /// caused it. Returns `None` if no delay is needed.
-    ///
-    /// A shutdown may signal the job before the supervisor. If the supervisor receives SIGTERM by this time, it blames the
-    /// shutdown.
-    fn shutdown_deadline(&self) -> Option<BootTime> {
-        let exit = self.exit.as_ref().filter(|exit| exit.stopped.is_none())?;
-        let agent =
-            UnixDatagram::unbound().and_then(|it| it.connect(self.data.root().join(AGENT_SOCKET)));
-        let window = shutdown::attribution_window(exit, self.handles_sigterm, agent.is_err());
-        (window > Millis(0)).then(|| self.started + exit.ran_for + window)
-    }
-
     fn await_shutdown_signal(&mut self, deadline: Option<BootTime>) {
         self.wait_for_signal(Duration::ZERO);
         let Some(deadline) = deadline else { return };
         self.inbox.close();
         // Keeps the exit status if the shim is killed while it waits.
         let _ = self.publish_exit(Tree::Draining(Vec::new()));
-        while self.exit.as_ref().is_some_and(|exit| exit.stopped.is_none())
-            && BootTime::now() < deadline
-        {
+        while self.outcome.unstopped_exit().is_some() && BootTime::now() < deadline {
             self.wait_for_signal(deadline.since(BootTime::now()).to_duration());
-        }
-    }
-
-    /// Attributes a job's exit to a system shutdown that the supervisor noticed only afterwards, because the job was signalled
-    /// first. Does nothing if the job has not exited, or was already being stopped for another reason.
-    fn blame_shutdown(&mut self) {
-        if let Some(exit) = self.exit.as_mut().filter(|exit| exit.stopped.is_none()) {
-            exit.blame_shutdown();
         }
     }
 
     /// Reaps all exited children, and returns whether any children remain.
     fn reap(&mut self) -> bool {
         let has_children = sys::reap_all(|pid, status, usage| {
-            self.usage.cpu += usage.cpu;
-            self.usage.max_rss_bytes = self.usage.max_rss_bytes.max(usage.max_rss_bytes);
+            self.outcome.add_usage(usage);
             self.members.on_exit(pid, status, &self.launch);
         });
         if self.exits_seen < self.members.count_ended() {
@@ -356,47 +289,10 @@ impl Shim {
         let Some(ended) = self.members.result() else { return };
         self.exec.close();
         self.steps.close();
-        let mut exit = self.exit.take().unwrap_or_else(|| self.new_exit(ended.clone()));
-        exit.ended = ended;
-        exit.ranks = self.members.rank_ends();
-        exit.port_taken = exit.ended != Ended::Exit(0)
-            && exit.ran_for < RENDEZVOUS_WINDOW + self.limits.lead_time()
-            && self
-                .launch
-                .env
-                .get("MASTER_PORT")
-                .is_some_and(|port| self.members.saw_port_conflict(port));
-        if exit.stopped.is_none() {
-            self.find_cause(&mut exit);
-        }
-        self.exit = Some(exit);
+        self.outcome.update(ended, &self.members, &self.launch, self.limits.lead_time());
         if has_children {
             self.drain();
         }
-    }
-
-    /// Searches a failed job's output for known error messages, and records the finding in `exit`. Also records whether the OOM
-    /// killer hit one of the job's processes, even if the job succeeded.
-    fn find_cause(&self, exit: &mut Exit) {
-        let has_failed = exit.ended != Ended::Exit(0);
-        let Launch { container, scratch, .. } = &self.launch;
-        let fits = |it: &Finding| it.applies(container.is_some(), scratch.shared_memory);
-        exit.finding = has_failed.then(|| self.members.find_symptom()).flatten().filter(fits);
-        let is_kill = matches!(exit.ended, Ended::Signal(KILL) | Ended::Exit(KILLED));
-        let is_large = self.usage.max_rss_bytes > MIN_OOM_VICTIM;
-        let suggests_oom = is_large && (is_kill || exit.shows(Symptom::Killed));
-        exit.oom_killed = self.oom_kills.any(suggests_oom);
-        let mut groups = self.launch.groups.iter().filter(|_| has_failed);
-        exit.oom_by_others = exit.oom_killed && has_failed && self.own_limit.was_not_reached();
-        exit.process_limit = groups.find_map(Group::reached_process_limit);
-    }
-
-    fn new_exit(&self, ended: Ended) -> Exit {
-        let mut exit = Exit::at_once(ended, wall_clock());
-        exit.started_at = self.started_at;
-        exit.ran_for = BootTime::now().since(self.started);
-        exit.stopped = self.stopped.clone();
-        exit
     }
 
     /// Schedules the stop of the processes that remain after the job's main process has exited or a rank has failed. First saves
@@ -404,13 +300,7 @@ impl Shim {
     fn drain(&mut self) {
         // The record is provisional, so a write error is harmless.
         let _ = self.publish_exit(Tree::Draining(pids_alive())).and_then(Unsynced::sync);
-        let now = BootTime::now();
-        let delay = if self.members.any_alive() { RANK_FAILURE_DELAY } else { BACKGROUND_GRACE };
-        match &mut self.escalation {
-            Some(_) if self.members.any_alive() => {}
-            Some(escalation) => escalation.main_ended(now),
-            None => self.escalation = Some(Escalation::new(now, delay, self.launch.grace)),
-        }
+        self.stopper.drain(&self.members, self.launch.grace);
     }
 
     /// Removes the job's container, which may still be running after the Docker client has exited.
@@ -421,7 +311,7 @@ impl Shim {
         }
         // The record is provisional, so a write error is harmless.
         let _ = self.publish_exit(Tree::Draining(Vec::new())).and_then(Unsynced::sync);
-        if let Some(exit) = self.exit.as_mut().filter(|exit| exit.stopped.is_none()) {
+        if let Some(exit) = self.outcome.unstopped_exit() {
             exit.oom_killed = container.was_oom_killed(INSPECT_TIMEOUT);
         }
         let began = BootTime::now();
@@ -430,12 +320,10 @@ impl Shim {
                 "cannot remove the container of {}: {error}",
                 self.launch.attempt
             ));
-            self.blame_docker();
+            self.outcome.blame_docker();
             // During a shutdown the daemon does not come back, and systemd waits for this process.
             self.wait_for_signal(Duration::ZERO);
-            let stopped = self.exit.as_ref().and_then(|exit| exit.stopped.as_ref());
-            let is_shutdown = stopped.is_some_and(|stopped| stopped.cause == StopCause::Shutdown);
-            if is_shutdown || BootTime::now().since(began) > REMOVE_RETRY_PERIOD {
+            if self.outcome.is_shutdown() || BootTime::now().since(began) > REMOVE_RETRY_PERIOD {
                 return Tree::Unkillable(Vec::new());
             }
             std::thread::sleep(MIN_BACKOFF);
@@ -443,27 +331,8 @@ impl Shim {
         Tree::Empty
     }
 
-    /// Changes the job's result to a worker failure if a signal killed its container. Call it when the Docker daemon appears to be
-    /// shutting down, because the daemon then kills all containers and the job is not at fault.
-    fn blame_docker(&mut self) {
-        if let Some(exit) = &mut self.exit
-            && exit.stopped.is_none()
-            && matches!(exit.ended, Ended::Exit(code) if code > SIGNAL_BASE)
-        {
-            let message = String::from("docker: the daemon was stopped, which ended the container");
-            exit.ended = Ended::WorkerFailed { message };
-        }
-    }
-
     fn finish(mut self, proof: &SingleThreaded, tree: Tree, reuse: &mut Reuse) -> io::Result<()> {
-        if self.exit.is_none() {
-            self.exit = Some(self.new_exit(Ended::Stuck));
-        }
-        // The processes below a wrapper may have outlived it by the whole grace period.
-        if let Some(exit) = self.exit.as_mut().filter(|_| self.stopped.is_some()) {
-            (exit.ended_at, exit.ran_for) = (wall_clock(), BootTime::now().since(self.started));
-            exit.grace_ended = self.grace.ended_after;
-        }
+        self.outcome.finish(self.stopper.grace_ended());
         // A container that Docker could not remove stays with the watchdog, which kills it when this process exits.
         if tree == Tree::Empty || self.launch.container.is_none() {
             self.lease.end();
@@ -473,9 +342,9 @@ impl Shim {
             let _ = self.publish_exit(Tree::Draining(Vec::new()));
         }
         self.members
-            .finish_output(&self.stop_message().unwrap_or_default(), self.stopped.is_some());
+            .finish_output(&self.stop_message().unwrap_or_default(), self.outcome.was_stopped());
         start::remove_temporary_files(proof, &self.launch);
-        setup::close(&self.launch, self.compiled.take(), self.exit.as_ref());
+        setup::close(&self.launch, self.compiled.take(), self.outcome.exit());
         self.read_results();
         if let Err(error) = reuse.shared_memory.finish(&self.launch) {
             print_stderr(format_args!(
@@ -488,17 +357,17 @@ impl Shim {
             // The record is provisional, so a write error is harmless.
             let _ = self.publish_exit(Tree::Draining(Vec::new())).and_then(Unsynced::sync);
         }
-        if let Some(exit) = &mut self.exit {
+        if let Some(exit) = self.outcome.exit_mut() {
             exit.epilog = hook::epilog(proof, &self.dir, &self.launch, exit);
             exit.tail = self.members.tail(&exit.ended).map(Box::new);
         }
         let written = self.write_final_exit(tree)?;
         // The agent writes a stop request, and then signals the shim unless it finds a final exit record. The shim works in the
         // opposite order, so it sees the request for any signal that may still arrive.
-        if reuse.is_possible() && (self.escalation.is_some() || self.inbox.intent().is_some()) {
+        if reuse.is_possible() && (self.stopper.is_stopping() || self.inbox.intent().is_some()) {
             reuse.disable();
         }
-        reuse.prior_cpu += self.usage.cpu;
+        reuse.prior_cpu += self.outcome.cpu_time();
         // Notify before syncing: the attempt's resources are already free, and the record is not needed once the controllers have
         // committed the result.
         notify_agent(&self.data, self.launch.attempt, None);
@@ -515,19 +384,16 @@ impl Shim {
     fn read_results(&mut self) {
         let dirs = self.launch.dirs.as_deref();
         let results = dirs.and_then(|dirs| self.results.finish(dirs, &self.dir));
-        let Some((exit, results)) = self.exit.as_mut().zip(results) else { return };
+        let Some((exit, results)) = self.outcome.exit_mut().zip(results) else { return };
         if let Some(error) = &results.error {
             let _ = self.dir.append_notice(error);
         }
         exit.results = Some(Box::new(results));
     }
 
-    /// Returns the [`stop_message`] of a batch script. A paused job gets none, because a later attempt may be writing its files.
+    /// Returns the last lines of a batch script's output. A paused job gets none, because a later attempt may be writing its files.
     fn stop_message(&self) -> Option<String> {
-        let label = self.launch.steps.as_ref()?.label.as_ref()?;
-        let exit = self.exit.as_ref().filter(|_| !self.is_paused)?;
-        let at = self.stopped_at.unwrap_or(exit.ended_at);
-        Some(stop_message::text(label, exit, at, &jiff::tz::TimeZone::system))
+        if self.is_paused { None } else { self.outcome.stop_message(&self.launch) }
     }
 
     /// Writes the final exit record. Only the shim knows the result, so it retries for as long as the attempt's directory exists, and
@@ -541,7 +407,8 @@ impl Shim {
                         "cannot record the result of {}: {error}",
                         self.launch.attempt
                     ));
-                    let message = self.exit.clone().map(|exit| ToAgent::Ended(Box::new(exit)));
+                    let message =
+                        self.outcome.exit().cloned().map(|exit| ToAgent::Ended(Box::new(exit)));
                     notify_agent(&self.data, self.launch.attempt, message.as_ref());
                 }
                 other => return other,
@@ -552,12 +419,7 @@ impl Shim {
     }
 
     fn publish_exit(&mut self, tree: Tree) -> io::Result<Unsynced> {
-        let exit = self.exit.as_mut().expect("the result is set before it is published");
-        exit.cpu_time = to_millis(self.usage.cpu);
-        exit.max_rss_bytes = self.usage.max_rss_bytes;
-        exit.tree = tree;
-        exit.warning = self.members.warning().or_else(|| exit.results.as_ref()?.error.clone());
-        self.dir.publish_exit(exit)
+        self.outcome.publish(tree, &mut self.members, &self.dir)
     }
 
     /// Passes the worker's latest contact with the controllers to the watchdog, which pauses and resumes the job.
@@ -576,11 +438,11 @@ impl Shim {
         let pause = may_continue.then(|| self.lease.renew(&self.launch, contact)).flatten();
         let now = BootTime::now();
         if may_continue && self.lease.deadline().is_some_and(|deadline| now >= deadline) {
-            match (self.launch.run_lease, &self.escalation) {
+            match (self.launch.run_lease, self.stopper.is_stopping()) {
                 (None, _) => self.stop_without_contact(lost_grace(&self.launch)),
                 // A job that is being stopped would have to execute to use its grace period.
-                (Some(_), Some(_)) => self.stop_without_contact(Millis(0)),
-                (Some(_), None) => {}
+                (Some(_), true) => self.stop_without_contact(Millis(0)),
+                (Some(_), false) => {}
             }
         }
         let was_paused = std::mem::replace(&mut self.is_paused, self.lease.is_paused(now));
@@ -639,7 +501,7 @@ impl Shim {
         if !self.launch.is_coordinated() {
             return;
         }
-        let (reading, is_ready) = (self.reading(now), is_ready && self.escalation.is_none());
+        let (reading, is_ready) = (self.reading(now), is_ready && !self.stopper.is_stopping());
         if self.limits.advance(reading, is_ready, self.inbox.gang) {
             self.begin_command();
         }
@@ -662,7 +524,7 @@ impl Shim {
             self.launch.time_limit = limit;
             self.limits.set_time_limit(reading, limit);
         }
-        while let Some(due) = self.limits.take_due(reading, self.escalation.is_some()) {
+        while let Some(due) = self.limits.take_due(reading, self.stopper.is_stopping()) {
             match due.stop_cause() {
                 Some((cause, by)) => self.stop(cause, &by, Millis(0), self.launch.grace),
                 None => self.request_checkpoint(),
@@ -689,14 +551,14 @@ impl Shim {
     fn apply_intent(&mut self, otherwise: Option<StopCause>) {
         match (self.inbox.intent(), otherwise) {
             (Some(intent), _) => {
-                if intent.notice > Millis(0) && self.escalation.is_none() {
+                if intent.notice > Millis(0) && !self.stopper.is_stopping() {
                     self.request_checkpoint();
                 }
                 let cause = StopCause::Intent(intent.reason);
                 self.stop(cause, &intent.by, intent.notice, intent.grace);
             }
             (None, Some(cause)) => {
-                self.blame_shutdown();
+                self.outcome.blame_shutdown();
                 self.stop(cause, "a signal to the shim", Millis(0), self.launch.grace);
             }
             (None, None) => {}
@@ -706,79 +568,33 @@ impl Shim {
     /// Begins stopping the job. A repeated call keeps the first cause, and can only shorten the remaining time.
     fn stop(&mut self, cause: StopCause, by: &str, notice: Millis, grace: Millis) {
         let now = BootTime::now();
-        if self.exit.is_none() {
-            self.stopped.get_or_insert_with(|| Stopped { cause, by: by.to_owned() });
-            self.stopped_at.get_or_insert_with(wall_clock);
-        }
-        match &mut self.escalation {
-            Some(escalation) => escalation.shorten(now, notice, grace),
-            None => self.escalation = Some(Escalation::new(now, notice, grace)),
-        }
+        self.outcome.record_stop(cause, by);
+        self.stopper.schedule(now, notice, grace);
     }
 
     fn escalate(&mut self, now: BootTime) -> Option<StopStep> {
-        let signal = Signal::from_named_raw(self.launch.stop_signal).unwrap_or(Signal::TERM);
-        let step = self.escalation.as_mut()?.advance(now)?;
-        self.members.signalled = true;
-        match step {
-            StopStep::Signal if self.stopped.is_some() || self.members.any_alive() => {
-                self.send_stop_signal(signal)
-            }
-            StopStep::Signal => {
-                if self.members.result() == Some(Ended::Exit(0)) {
-                    let _ = self.dir.append_notice(BACKGROUND_NOTICE);
-                }
-                self.send_stop_signal(Signal::TERM);
-            }
-            StopStep::KillTree => {
-                let is_whole =
-                    self.escalation.as_ref().is_some_and(|it| it.grace == self.launch.grace);
-                let cuts_save = is_whole && !self.lost_contact && self.grace.is_in_use(&self.steps);
-                self.steps.stop(signal);
-                self.grace.kill();
-                // Docker may be unable to remove a paused container.
-                if self.is_paused
-                    && let Ok(prepared) = self.dir.prepared()
-                {
-                    orphans::kill(&prepared);
-                }
-                self.launch.groups.iter().for_each(Group::kill);
-                tree::kill();
-                let _ = std::fs::remove_file(self.dir.stop_marker());
-                if cuts_save && self.stopped.is_some() {
-                    self.grace.record_end(self.launch.grace, &self.dir);
-                }
-            }
-            StopStep::GiveUp => {}
-        }
-        Some(step)
-    }
-
-    fn send_stop_signal(&mut self, signal: Signal) {
-        // The main process of a shell ends its command itself.
-        if self.launch.env.contains_key(INTERACTIVE) && self.members.any_alive() {
-            self.steps.stop(signal);
-            return self.members.signal(signal);
-        }
-        // A hung disk must not delay the stop of a job that has lost contact.
-        let marks = self.stopped.is_some() && !self.lost_contact;
-        self.grace = Grace::begin(&self.launch, signal, &self.dir, marks, &mut self.steps);
+        let mut job = Target {
+            launch: &self.launch,
+            dir: &self.dir,
+            members: &mut self.members,
+            steps: &mut self.steps,
+            was_stopped: self.outcome.was_stopped(),
+            lost_contact: self.lost_contact,
+            is_paused: self.is_paused,
+        };
+        self.stopper.escalate(now, &mut job)
     }
 
     /// Returns the time until the next deadline, capped at `max`.
     fn next_timeout(&self, max: Duration) -> Duration {
         let now = BootTime::now();
-        let due = self.limits.next_due(self.reading(now), self.escalation.is_some());
+        let due = self.limits.next_due(self.reading(now), self.stopper.is_stopping());
         let limits = [due, self.contact_lost_at()];
-        let step = self.escalation.as_ref().map(Escalation::due);
+        let step = self.stopper.due();
         let limits = limits.into_iter().flatten().filter(|_| !self.is_paused);
         let next = limits.chain(step).chain(self.announce_at()).min();
         next.map_or(max, |at| at.since(now).to_duration().min(max))
     }
-}
-
-fn to_millis(duration: Duration) -> Millis {
-    Millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }
 
 fn pids_alive() -> Vec<i32> {
