@@ -334,8 +334,7 @@ impl Agent {
                     runner.start_waiting().await;
                 }
                 event = runner.pressure.next() => runner.on_pressure(event).await,
-                Some(()) = runner.directories.next() => runner.start_waiting().await,
-                Some((attempt, blocked)) = runner.peers.next() => runner.on_peers_checked(attempt, blocked).await,
+                Some(checked) = runner.admission.next() => runner.on_checked(checked).await,
                 left = runner.termination.next_notice() => runner.vacate(left).await,
                 () = runner.gpus.changed() => {
                     if gpus.is_outdated(&runner.offered_gpus()) {

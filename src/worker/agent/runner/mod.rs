@@ -1,10 +1,11 @@
 //! Starts and stops attempts on this worker, following the leader's assignments and local events such as job exits. Does not talk
 //! to the controllers.
 
+mod admission;
 pub mod cleanup;
 mod directories;
 mod gangs;
-mod guards;
+mod idle_gpus;
 mod peers;
 mod removals;
 mod setup;
@@ -21,14 +22,15 @@ use futures::{FutureExt, future::BoxFuture};
 use tokio::{task::unconstrained, time::Instant};
 use tracing::{error, info, warn};
 
+use self::admission::{Admission, Checked};
 use self::cleanup::Cleaner;
-use self::directories::Directories;
-use self::peers::{Blocked, Peers, Reaction};
+use self::idle_gpus::IdleGpus;
+use self::peers::{Blocked, Reaction};
 use self::removals::{Removals, UserData};
 use self::shortages::Shortages;
 use self::termination::Termination;
 use super::attempts::Attempts;
-use super::attempts::lifecycle::{self, Action, Conditions, Now, Stage, Step};
+use super::attempts::lifecycle::{self, Action, Now, Stage, Step};
 use super::attempts::reconcile::{Capacity, StopCause};
 use super::cgroups;
 use super::config::Config;
@@ -36,8 +38,6 @@ use super::connection::identity::Identity;
 use super::disk::Disk;
 use super::driver::docker;
 use super::gpu::guard::Verdict;
-use super::gpu::idle::IdleGuard;
-use super::gpu::unused::UnusedGpus;
 use super::gpu::{Gpus, ReportedGpus};
 use super::health::Health;
 use super::launch::LaunchBuilder;
@@ -65,13 +65,12 @@ use drigs_core::model::{
 };
 
 pub struct Runner {
+    pub admission: Admission,
     pub attempts: Attempts,
     pub builder: LaunchBuilder,
-    pub directories: Directories,
     pub disk: Disk,
     pub events: Events,
     pub gpus: Gpus,
-    pub peers: Peers,
     pub pressure: Pressure,
     pub results: LiveResults,
     pub termination: Termination,
@@ -81,14 +80,11 @@ pub struct Runner {
     boot_id: String,
     config: Arc<Config>,
     supervisor: Supervisor,
-    contact: Contact,
     health: Health,
     cleaner: Cleaner,
-    removals: Removals,
     shortages: Shortages,
     metrics: Recorder,
-    idle_guard: IdleGuard,
-    unused_gpus: UnusedGpus,
+    idle_gpus: IdleGpus,
     host: HostStatus,
 }
 
@@ -125,17 +121,22 @@ impl Runner {
         let mut transfers = Transfers::new(config, dir.clone());
         transfers.serve_package_lists().context("cannot listen in the data directory")?;
         let (chunks, has_private_accounts) = (transfers.cache.clone(), config.run_as.is_per_user());
+        let pressure = Pressure::start(config.clone(), dir.clone())?;
+        let removals = Removals::start(UserData { dir: dir.clone(), chunks, has_private_accounts });
         let mut runner = Runner {
             transfers,
-            pressure: Pressure::start(config.clone(), dir.clone())?,
-            removals: Removals::start(UserData { dir: dir.clone(), chunks, has_private_accounts }),
+            pressure,
+            admission: Admission::new(
+                config.clone(),
+                dir.clone(),
+                boot_id.clone(),
+                contact,
+                removals,
+            ),
             shortages: Shortages::default(),
-            peers: Peers::default(),
-            directories: Directories::default(),
             results: LiveResults::default(),
             metrics: Recorder::start(dir, found),
-            idle_guard: IdleGuard::default(),
-            unused_gpus: UnusedGpus::default(),
+            idle_gpus: IdleGpus::default(),
             host: machine::host_status(),
             start_report_at: None,
             boot_id: boot_id.clone(),
@@ -147,7 +148,6 @@ impl Runner {
             termination,
             config: config.clone(),
             supervisor,
-            contact,
             health: Health::default(),
             cleaner: Cleaner::default(),
         };
@@ -201,7 +201,7 @@ impl Runner {
 
     /// Applies the cluster's settings.
     pub async fn follow(&mut self, welcome: &Welcome) {
-        self.removals.update(welcome, self.config.ways.tls());
+        self.admission.follow(welcome);
         self.gpus.follow(&welcome.gpus, welcome.maintenance);
         self.attempts.needs_report = true;
         self.cleaner.retention_period = welcome.retention;
@@ -256,7 +256,7 @@ impl Runner {
             .shortages
             .problems()
             .chain(self.pressure.problems())
-            .chain(self.removals.problem());
+            .chain(self.admission.problem());
         let (slow_datasets, memory) = (self.transfers.fills.slow(), self.pressure.measured());
         Report {
             number,
@@ -333,7 +333,7 @@ impl Runner {
     }
 
     pub fn record_contact(&mut self, sent: BootTime) {
-        if let Err(error) = self.contact.record(sent) {
+        if let Err(error) = self.admission.record_contact(sent) {
             warn!(%error, "cannot save the time of the last contact with the leader; jobs may be stopped as if the worker were disconnected");
         }
     }
@@ -356,7 +356,7 @@ impl Runner {
 
     pub fn prune(&mut self) {
         self.transfers.prune();
-        self.peers.prune(|it| self.attempts.assignment(it).is_some());
+        self.admission.prune(&self.attempts);
         self.cleaner.prune(self.supervisor.dir(), &self.builder.groups, &self.config);
         let assigned = self.attempts.assigned().cloned().collect();
         self.cleaner.trim_caches(self.supervisor.dir(), self.config.cache_limits, assigned);
@@ -395,20 +395,27 @@ impl Runner {
         self.collect_gpu_outcomes().await;
     }
 
-    pub async fn on_peers_checked(&mut self, attempt: AttemptId, blocked: Option<Blocked>) {
+    pub async fn on_checked(&mut self, checked: Checked) {
+        match checked {
+            Checked::Directory => {}
+            Checked::Peers(attempt, blocked) => self.on_peers_checked(attempt, blocked),
+        }
+        self.start_waiting().await;
+    }
+
+    fn on_peers_checked(&mut self, attempt: AttemptId, blocked: Option<Blocked>) {
         let is_waiting = *self.attempts.stage(attempt) == Stage::Waiting;
         let blocked = self.attempts.assignment(attempt).zip(blocked);
-        match blocked.map(|(it, blocked)| self.peers.react(it, blocked)) {
+        match blocked.map(|(it, blocked)| self.admission.on_peer_blocked(it, blocked)) {
             Some(Reaction::End(outcome)) if is_waiting => self.end(attempt, *outcome),
             Some(Reaction::End(_)) => {}
             Some(Reaction::Warn(text)) => {
                 self.attempts.add_warning(attempt, &text);
                 self.append_notice(attempt, &text);
             }
-            None if is_waiting => self.peers.clear(attempt.task),
+            None if is_waiting => self.admission.on_peers_reached(attempt.task),
             None => {}
         }
-        self.start_waiting().await;
     }
 
     pub async fn on_event(&mut self, event: Event) {
@@ -500,6 +507,53 @@ impl Runner {
         }
     }
 
+    /// Records the jobs' GPU usage, and warns or stops jobs that use more VRAM than they were allocated. Runs after each GPU poll,
+    /// even without a connection to the leader.
+    pub async fn guard_vram(&mut self) {
+        let tenants = self.attempts.tenants();
+        self.metrics.on_gpu_poll(&tenants, &self.gpus.now());
+        self.pressure.on_gpu_poll(&self.attempts, &self.gpus.now());
+        let has_leak = self.gpus.has_leftovers(&tenants);
+        self.cleaner.on_gpu_reading(self.supervisor.dir(), &self.builder.groups, has_leak);
+        for (attempt, verdict) in self.gpus.guard(&tenants, self.attempts.is_reconciled()) {
+            self.enforce(attempt, verdict, EndReason::VramLimit, EVICTION_GRACE).await;
+        }
+    }
+
+    /// Warns or stops jobs whose GPUs stay idle. Runs after each GPU poll, but only during a session with the leader, so that an
+    /// outage of the controllers ends no job.
+    pub async fn guard_idle_gpus(&mut self) {
+        let (snapshot, dir) = (self.gpus.now(), self.supervisor.dir());
+        let notify = |attempt, text: &str| append_notice(dir, attempt, text);
+        let verdicts = self.idle_gpus.check(&mut self.attempts, &snapshot, &notify);
+        for (attempt, verdict) in verdicts {
+            self.enforce(attempt, verdict, EndReason::Timeout, Millis(u64::MAX)).await;
+        }
+    }
+
+    /// Warns or stops a job that uses too much VRAM or disk, or leaves its GPUs idle, as `verdict` says. In both cases, writes an
+    /// explanation to the job's output.
+    async fn enforce(
+        &mut self,
+        attempt: AttemptId,
+        verdict: Verdict,
+        reason: EndReason,
+        max_grace: Millis,
+    ) {
+        match verdict {
+            Verdict::Warn(text) => {
+                warn!(%attempt, text);
+                self.append_notice(attempt, &text);
+            }
+            Verdict::End(by) => {
+                let grace = self.attempts.assignment(attempt).map(|it| it.spec.stop.grace);
+                let grace = grace.unwrap_or(Millis(0)).min(max_grace);
+                let intent = Intent { reason, by, notice: Millis(0), grace };
+                self.send(attempt, lifecycle::Event::Enforce(intent)).await;
+            }
+        }
+    }
+
     fn start_failure(&mut self, attempt: AttemptId, failure: Failure) -> Ending {
         match failure {
             Failure::Job(message) => outcome_now(EndReason::StartFailed, &message),
@@ -560,21 +614,9 @@ impl Runner {
         let blocker = self.start_blocker();
         self.gpus.update(self.attempts.executing_gpus());
         let actions = self.attempts.reconcile(capacity, now(), &mut |it| {
-            let blocker = blocker.clone().or_else(|| self.pressure.low_memory(&it.spec));
-            let (low_disk, missing_room) =
-                (self.pressure.low_disk(it), self.pressure.missing_room(it));
-            let removal = self.removals.admit(it);
-            let directory = self.directories.admit(&self.config, it);
-            let is_undecided =
-                !starts::is_leased(it, &self.contact, self.supervisor.dir(), &self.boot_id)
-                    || !self.peers.admit(it)
-                    || self.gpus.is_checking(&it.slice.gpus)
-                    || directory != Ok(true)
-                    || removal == Ok(false);
-            let blocker = blocker.or(directory.err());
-            Conditions { blocker, is_undecided, low_disk, missing_room, refusal: removal.err() }
+            self.admission.conditions(it, blocker.clone(), &self.pressure, &self.gpus)
         });
-        self.directories.forget_refusals();
+        self.admission.forget_refusals();
         self.perform(actions).await;
         time_limits::publish(&mut self.attempts, self.supervisor.dir());
     }
@@ -683,7 +725,7 @@ impl Runner {
             let (dir, record, boot_id) =
                 (self.dir().attempt(attempt), launch.clone(), self.boot_id.clone());
             let created =
-                spawn_blocking(move || dir.create_from(&draft.path, record, &boot_id)).await;
+                spawn_blocking(move || dir.create_from(draft.path(), record, &boot_id)).await;
             if let Err(error) = created.map_err(io::Error::from).flatten() {
                 let message =
                     format!("cannot write to {}: {error}", self.dir().attempts().display());
@@ -696,7 +738,7 @@ impl Runner {
                 self.attempts.add_warning(attempt, &text);
             }
         }
-        let warning = self.attempts.assignment(attempt).and_then(|it| self.directories.warning(it));
+        let warning = self.attempts.assignment(attempt).and_then(|it| self.admission.warning(it));
         warning.iter().for_each(|text| self.attempts.add_warning(attempt, text));
         self.attempts.set_launch(&launch);
         self.metrics.insert(&launch);
@@ -743,9 +785,13 @@ impl Runner {
     }
 
     fn append_notice(&self, attempt: AttemptId, text: &str) {
-        if let Err(error) = self.dir().attempt(attempt).append_notice(text) {
-            warn!(%attempt, %error, "cannot append a notice to the job's output");
-        }
+        append_notice(self.dir(), attempt, text);
+    }
+}
+
+fn append_notice(dir: &DataDir, attempt: AttemptId, text: &str) {
+    if let Err(error) = dir.attempt(attempt).append_notice(text) {
+        warn!(%attempt, %error, "cannot append a notice to the job's output");
     }
 }
 

@@ -5,9 +5,7 @@
 
 use std::{
     collections::BTreeSet,
-    fs::{self, DirBuilder, File, Permissions},
-    io::{self, Write as _},
-    os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, chown},
+    fs::File,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -15,24 +13,23 @@ use std::{
 
 use anyhow::Context as _;
 use futures::TryStreamExt as _;
-use tokio::{sync::oneshot, task::JoinHandle};
+use tokio::task::JoinHandle;
 
 use super::{
     cache::Cache,
     checkpoint::{self, Output, Ownership, Setup, TaskDir},
-    client::{Client, is_store_failure},
+    client::Client,
     continuation::Continuation,
     datasets::{self, DatasetDownload},
+    draft::Draft,
+    failure::{Failure, classify, explain_denial, lacks_room},
     fills::Fills,
-    large_files,
-    merge::{Merge, MergeRules},
-    plan::{Directories, PLAN_FILE, Plan, moves_data, needs_secrets},
+    inputs, large_files,
+    plan::{Directories, Plan, moves_data, needs_secrets},
     space::Shortfall,
     user::{self, io_error},
 };
-use crate::data::attempt_dir::{
-    self, AttemptDir, CHECKPOINTS, DataDir, EXPENDABLE, create_private, given,
-};
+use crate::data::attempt_dir::{DataDir, given};
 use crate::data::secrets::SecretEnv;
 use crate::data::settings::steps;
 use crate::data::{self, room};
@@ -70,27 +67,6 @@ pub struct Staged {
     pub dataset_locks: Vec<File>,
     /// The result of [`given::record`].
     pub given_at: Duration,
-}
-
-/// A temporary directory for downloads, which becomes the attempt's directory when the job starts. Dropping it removes the
-/// directory, unless that has been moved.
-pub struct Draft {
-    pub path: PathBuf,
-    target: AttemptDir,
-    account: Option<Account>,
-    shortfall: Arc<Shortfall>,
-    _in_use: oneshot::Sender<()>,
-}
-
-/// A failed download, classified by who is at fault, with a message for the user. Only a failure that is the job's own fault counts
-/// against its retry limit.
-pub enum Failure {
-    Job(String),
-    /// The cluster's file store has failed, or a file system has timed out.
-    Cluster(String),
-    /// The job's data does not fit on this worker's disk. Other jobs can still start here.
-    NoRoom(String),
-    Worker(String),
 }
 
 pub struct Download {
@@ -150,7 +126,7 @@ impl Download {
     ) -> (anyhow::Result<Staged>, Option<Bytes>) {
         let (shortfall, mut removal) = (Arc::new(Shortfall::default()), None);
         let result = self.stage(owner, &shortfall, &mut removal).await;
-        if !result.as_ref().err().and_then(io_cause).is_some_and(is_disk_full) {
+        if !result.as_ref().is_err_and(lacks_room) {
             return (result, None);
         }
         if let Some(removal) = removal {
@@ -257,7 +233,7 @@ impl Download {
             .inputs
             .chunk_by(|a, b| (a.job, &a.path, &a.directory) == (b.job, &b.path, &b.directory))
         {
-            fetch_input(nodes, &plan, &draft, &self.store(owner)).await?;
+            inputs::fetch(nodes, &plan, &draft, &self.store(owner)).await?;
         }
         if continuation.keeps_times() {
             let (continuation, draft, inputs) =
@@ -265,8 +241,8 @@ impl Download {
             let seen = directories
                 .earlier_path
                 .as_ref()
-                .map_or_else(|| draft.target.files(), PathBuf::from);
-            spawn_blocking(move || continuation.date_upload(&draft.path, &seen, inputs, times))
+                .map_or_else(|| draft.target().files(), PathBuf::from);
+            spawn_blocking(move || continuation.date_upload(draft.path(), &seen, inputs, times))
                 .await?
                 .with_context(unwritable)?;
         }
@@ -277,7 +253,8 @@ impl Download {
         let mut given_at = recorded.with_context(unwritable)?;
         let (own, size) = (draft.clone(), Bytes(continuation.size()));
         if size.0 > 0 {
-            blob::on_thread(move || own.shortfall.ensure_space(&own.enter_files()?, size)).await?;
+            blob::on_thread(move || own.shortfall().ensure_space(&own.enter_files()?, size))
+                .await?;
         }
         let own = draft.clone();
         let restored = continuation.restore(Arc::new(move || own.enter_files()), &plan);
@@ -286,7 +263,7 @@ impl Download {
             .context("cannot restore the output files of the earlier attempt")?;
         if let Some(path) = plan.checkpoint_dir.clone() {
             let results_file =
-                data::results::path(&draft.target, spec.uses_container() || account.is_some());
+                data::results::path(draft.target(), spec.uses_container() || account.is_some());
             // This node's own version of a file is written last.
             for tree in snapshots.iter().rev() {
                 let kept = continuation.kept_below(Path::new(""));
@@ -321,19 +298,19 @@ impl Download {
                 setup.restored.retain(|it| ownership.has_share_of(it));
             }
             let draft = draft.clone();
-            let written = spawn_blocking(move || setup.write(&draft.path)).await?;
+            let written = spawn_blocking(move || setup.write(draft.path())).await?;
             written.with_context(unwritable)?;
         }
         if directories.is_private && (continuation.has_files() || !snapshots.is_empty()) {
             let own = draft.clone();
             let record = move || {
-                shares.write(&own.path)?;
-                given::record_restored(&own.path, &shares.foreign())
+                shares.write(own.path())?;
+                given::record_restored(own.path(), &shares.foreign())
             };
             given_at = spawn_blocking(record).await?.with_context(unwritable)?;
         }
         if plan.is_coordinated && plan.has_results() {
-            Box::pin(record_given(ownership, &plan, &draft)).await.with_context(unwritable)?;
+            Box::pin(draft.record_given(ownership, &plan)).await.with_context(unwritable)?;
         }
         let controllers = dialer.as_ref().map(Dialer::addresses).unwrap_or_default();
         Ok(Staged {
@@ -374,20 +351,8 @@ impl Download {
         let store = self.store(owner);
         let dirs = [plan.working_dir.clone(), results_file.parent().map(Path::to_owned)];
         for (output, path) in Output::ALL.into_iter().zip(dirs) {
-            let (draft, Some(path)) = (draft.clone(), path) else { continue };
-            let own = path.strip_prefix(draft.target.path()).map(|it| draft.path.join(it)).ok();
-            let is_new = own.is_some();
-            let enter = Arc::new(move || {
-                if let Some(own) =
-                    own.as_ref().filter(|_| draft.account.is_some() && output == Output::Results)
-                {
-                    let created = attempt_dir::create_owned_dir(own, draft.account.as_ref());
-                    created
-                        .and_then(|()| attempt_dir::allow_traversal(&draft.path))
-                        .map_err(io_error("create", own))?;
-                }
-                draft.enter(&path)
-            });
+            let Some(path) = path else { continue };
+            let (enter, is_new) = draft.clone().output_opener(output, path);
             let kept = if output == Output::Artifacts { kept.clone() } else { BTreeSet::new() };
             checkpoint::restore_outputs(&store, snapshot, plan.node, output, enter, is_new, kept)
                 .await?;
@@ -405,7 +370,7 @@ impl Download {
         let (tree, draft) = (Tree::open(&self.store(owner), files.root).await?, draft.clone());
         let open = move || {
             let dir = draft.enter_files()?;
-            draft.shortfall.ensure_space(&dir, files.size)?;
+            draft.shortfall().ensure_space(&dir, files.size)?;
             Extractor::new(&dir, Limits::with_size(files.size.0))
         };
         large_files::extract(&tree, owner.map(|it| (&self.cache, it)), open).await
@@ -426,8 +391,8 @@ impl Download {
         let (mut limited, draft) = (times.clone(), draft.clone());
         let date = move || {
             // The clock of the file system lags behind the system's.
-            limited.limit_to(draft.path.metadata()?.modified()?);
-            given::set_times(&draft.path, &|path| limited.0.get(path).copied())
+            limited.limit_to(draft.path().metadata()?.modified()?);
+            given::set_times(draft.path(), &|path| limited.0.get(path).copied())
         };
         spawn_blocking(date)
             .await?
@@ -473,7 +438,7 @@ impl Download {
                 let held = spawn_blocking(hold).await?.with_context(failed)?;
                 locks.push(held.try_clone()?);
                 if let DatasetSource::Stored { tree, path: part } = dataset.source.clone() {
-                    let (account, shortfall) = (self.account.clone(), draft.shortfall.clone());
+                    let (account, shortfall) = (self.account.clone(), draft.shortfall().clone());
                     let (name, shared, fills) =
                         (dataset.directory_name(), dataset.shared, self.fills.clone());
                     let download = DatasetDownload {
@@ -522,104 +487,6 @@ impl Download {
     }
 }
 
-impl Draft {
-    fn new(
-        path: PathBuf,
-        target: AttemptDir,
-        account: Option<Account>,
-        shortfall: Arc<Shortfall>,
-    ) -> (Draft, JoinHandle<()>) {
-        // A task removes the directory, because the last owner may be a thread with the job user's rights.
-        let ((_in_use, dropped), unused) = (oneshot::channel(), path.clone());
-        let removal = drigs_client::spawn(async move {
-            let _ = dropped.await;
-            let _ = spawn_blocking(move || crate::system::tree::remove(&unused)).await;
-        });
-        (Draft { path, target, account, shortfall, _in_use }, removal)
-    }
-
-    fn create(&self, plan: &Plan) -> io::Result<()> {
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
-        self.shortfall.set_own_disk(&self.path)?;
-        let mut file = create_private(&self.path.join(PLAN_FILE))?;
-        file.write_all(&serde_json::to_vec(plan)?)?;
-        if plan.has_results() {
-            file.sync_all()?;
-        }
-        let used = [&plan.working_dir, &plan.checkpoint_dir];
-        for dir in [self.target.files(), self.target.path().join(CHECKPOINTS)] {
-            if !used.iter().any(|it| it.as_ref() == Some(&dir)) {
-                continue;
-            }
-            let dir = self.path.join(dir.file_name().unwrap_or_default());
-            fs::create_dir(&dir)?;
-            if let Some(account) = &self.account {
-                fs::set_permissions(&dir, Permissions::from_mode(0o700))?;
-                chown(&dir, Some(account.uid), Some(account.gid))?;
-                // The job must traverse the attempt's directory, `attempts/` and the data directory.
-                let parents = self.target.path().ancestors().skip(1).take(2);
-                parents.chain([&*self.path]).try_for_each(attempt_dir::allow_traversal)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Records what the worker later needs to find the attempt's output files, and whether to keep them.
-    fn record_files(&self, discards_output: bool) -> io::Result<Duration> {
-        if discards_output {
-            create_private(&self.path.join(EXPENDABLE))?;
-        }
-        given::record(&self.path)
-    }
-
-    /// Returns a function that opens the checkpoint directory `path`, and creates it if necessary.
-    fn checkpoint_opener(self: Arc<Self>, path: PathBuf) -> checkpoint::Enter {
-        Arc::new(move || {
-            if path.starts_with(self.target.path()) {
-                return self.enter(&path);
-            }
-            user::switch_thread(self.account.as_ref())?;
-            self.shortfall.set_destination(None);
-            fs::create_dir_all(&path).map_err(io_error("create", &path))?;
-            user::open_dir(&path).inspect(|it| self.shortfall.set_destination(Some(it)))
-        })
-    }
-
-    fn enter_files(&self) -> blob::Result<Dir> {
-        self.enter(&self.target.files())
-    }
-
-    /// Opens a directory to download into, after switching the calling thread to the job's Unix user.
-    ///
-    /// `path` is where the job will find the directory. The attempt's own directory does not exist until the download ends, so a
-    /// path inside it is mapped to the same place in the temporary download directory.
-    fn enter(&self, path: &Path) -> blob::Result<Dir> {
-        let own = user::open_dir(&self.path)?;
-        user::switch_thread(self.account.as_ref())?;
-        self.shortfall.set_destination(Some(&own));
-        match path.strip_prefix(self.target.path()) {
-            Ok(below) => user::create_below(&own, below),
-            Err(_) => user::open_dir(path).inspect(|it| self.shortfall.set_destination(Some(it))),
-        }
-    }
-}
-
-/// Records the files with which a node of a gang begins, so that it can tell them from those that it writes.
-async fn record_given(ownership: Ownership, plan: &Plan, draft: &Arc<Draft>) -> anyhow::Result<()> {
-    let (plan, own) = (plan.clone(), draft.clone());
-    let list = move || {
-        // The draft must be opened before the thread has the rights of the job's user.
-        let top = user::open_dir(&own.path)?;
-        user::switch_thread(own.account.as_ref())?;
-        Ok(ownership.list_given(&plan, &|path| match path.strip_prefix(own.target.path()) {
-            Ok(below) => top.open_dir(below).ok(),
-            Err(_) => user::open_dir(path).ok(),
-        }))
-    };
-    let (given, draft) = (blob::on_thread(list).await?, draft.clone());
-    Ok(spawn_blocking(move || given.write(&draft.path)).await??)
-}
-
 /// Whether the job's files and missing datasets leave half of the spare disk space to the running jobs. Blocks.
 fn leaves_room(dir: &DataDir, spec: &JobSpec) -> bool {
     let all = spec.project().datasets.iter().flat_map(|it| &it.resolved);
@@ -650,118 +517,10 @@ async fn read_ahead(
     Ok(())
 }
 
-/// Downloads the artifacts of an earlier task into the working directory of a job that uses them as input. `nodes` lists that
-/// task's uploads, one from each of its nodes. If the job asks for only one path, it is enough that one of the uploads contains it.
-async fn fetch_input(
-    nodes: &[InputTree],
-    plan: &Plan,
-    draft: &Arc<Draft>,
-    store: &Arc<dyn ChunkStore>,
-) -> anyhow::Result<()> {
-    let Some(InputTree { job, path, directory, .. }) = nodes.first() else { return Ok(()) };
-    let base = plan.working_dir.clone().unwrap_or_default();
-    let is_default = Path::new(directory).starts_with(format!("inputs/{job}"));
-    let mut rules = MergeRules {
-        protects_existing: !is_default && !base.starts_with(draft.target.path()),
-        supplied: (nodes.len() > 1).then(Default::default),
-    };
-    let mut missing = 0;
-    for node in nodes {
-        let (part, into) = (path.as_deref().unwrap_or(""), (base.clone(), directory.as_str()));
-        let mut result = extract(store, node.tree, part, draft, into.clone(), rules.clone()).await;
-        // A task on another worker has just created the same directory on a shared file system.
-        if matches!(&result, Err(blob::Error::Io { source, .. }) if source.kind() == io::ErrorKind::DirectoryNotEmpty)
-        {
-            result = extract(store, node.tree, part, draft, into, rules.clone()).await;
-        }
-        match result {
-            Err(blob::Error::NotFound(_)) if missing + 1 < nodes.len() => missing += 1,
-            result => {
-                let result = result.map_err(|error| explain_denial(error, plan));
-                rules = result.with_context(|| {
-                    format!(
-                        "cannot download the artifacts of job {job} to `{directory}` in {}",
-                        base.display()
-                    )
-                })?;
-            }
-        }
-    }
-    Ok(())
-}
-
-/// If `error` says that the working directory is not writable, adds the job's Unix user and a suggested fix to it.
-fn explain_denial(error: blob::Error, plan: &Plan) -> blob::Error {
-    let denials = [io::ErrorKind::PermissionDenied, io::ErrorKind::ReadOnlyFilesystem];
-    if !matches!(&error, blob::Error::Io { source, .. } if denials.contains(&source.kind())) {
-        return error;
-    }
-    let user = plan.account.as_ref().map_or("the worker's own user", |it| it.name.as_str());
-    blob::Error::Refused(format!(
-        "{error}; the job runs as {user}: use --files to give the job its own working directory, or --chdir to choose a writable directory"
-    ))
-}
-
-/// Downloads stored files into the directory `base/below`. `tree` identifies the upload, and `part` is the path within it to
-/// download, or empty for all of it.
-///
-/// `rules` says which existing files may be overwritten. Returns `rules` extended with the downloaded paths, to pass to the next
-/// call if the same job input consists of several uploads.
-async fn extract(
-    store: &Arc<dyn ChunkStore>,
-    tree: TreeRef,
-    part: &str,
-    draft: &Arc<Draft>,
-    (base, below): (PathBuf, &str),
-    mut rules: MergeRules,
-) -> blob::Result<MergeRules> {
-    let (draft, below, is_whole) = (draft.clone(), PathBuf::from(below), part.is_empty());
-    let write = move |download: blob::Download| {
-        let dir = user::create_below(&draft.enter(&base)?, &below)?;
-        if is_whole {
-            draft.shortfall.ensure_space(&dir, tree.size)?;
-        }
-        let mut extractor = Extractor::new(&dir, Limits::with_size(tree.size.0))?;
-        download.copy_to(&mut Merge { rules: &mut rules, dir: &dir, sink: &mut extractor })?;
-        extractor.finish().map(|()| rules)
-    };
-    Tree::open(store, tree.root).await?.download(Path::new(part), write).await
-}
-
 fn unpack(packed: &[u8], dir: &Dir) -> blob::Result<()> {
     let limits = Limits::with_size(MAX_INLINE_SIZE.0);
     let mut archive = zstd::Decoder::new(packed).map_err(io_error("decompress", "--files"))?;
     let mut extractor = Extractor::new(dir, limits)?.allow_external_links();
     blob::read_tar(&mut archive, limits, &mut extractor)?;
     extractor.finish()
-}
-
-/// Whether `error` means that the disk is full. An exceeded user quota does not count.
-fn is_disk_full(error: &io::Error) -> bool {
-    error.kind() == io::ErrorKind::StorageFull
-}
-
-fn io_cause(error: &anyhow::Error) -> Option<&io::Error> {
-    match error.downcast_ref() {
-        Some(blob::Error::Io { source, .. }) => Some(source),
-        Some(_) | None => error.downcast_ref(),
-    }
-}
-
-fn classify(error: &anyhow::Error) -> Failure {
-    let message = error.chain().take(2).map(ToString::to_string).collect::<Vec<_>>().join(": ");
-    let machine_errors =
-        [libc::EIO, libc::EAGAIN, libc::ENOMEM, libc::ENFILE, libc::EMFILE, libc::ESTALE];
-    match error.downcast_ref() {
-        Some(blob::Error::Io { source, .. }) if is_disk_full(source) => Failure::NoRoom(message),
-        Some(blob::Error::Io { source, .. })
-            if source.raw_os_error().is_some_and(|it| machine_errors.contains(&it)) =>
-        {
-            Failure::Worker(message)
-        }
-        Some(error) if is_store_failure(error) => Failure::Cluster(message),
-        None if error.is::<tokio::time::error::Elapsed>() => Failure::Cluster(message),
-        None if error.is::<io::Error>() => Failure::Worker(message),
-        Some(_) | None => Failure::Job(message),
-    }
 }

@@ -9,9 +9,12 @@ mod client;
 mod continuation;
 mod datasets;
 mod download;
+mod draft;
+mod failure;
 pub mod files_stream;
 mod fills;
 mod glob;
+mod inputs;
 mod large_files;
 mod log;
 mod merge;
@@ -29,7 +32,8 @@ pub use self::{
     capture::ARCHIVE as CAPTURED_ARTIFACTS,
     checkpoint::sweep as sweep_checkpoints,
     client::Connection,
-    download::{Failure, Staged},
+    download::Staged,
+    failure::Failure,
     output::OutputService,
     plan::{Plan, host_path, needs_staging},
     transfers::{Event, Transfers},

@@ -1,0 +1,172 @@
+//! The directory into which an attempt's data is downloaded.
+
+use std::{
+    fs::{self, DirBuilder, Permissions},
+    io::{self, Write as _},
+    os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, chown},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::{sync::oneshot, task::JoinHandle};
+
+use super::{
+    checkpoint::{self, Output, Ownership},
+    plan::{PLAN_FILE, Plan},
+    space::Shortfall,
+    user::{self, io_error},
+};
+use crate::data::attempt_dir::{self, AttemptDir, CHECKPOINTS, EXPENDABLE, create_private, given};
+use crate::system::account::Account;
+use drigs_client::blob::{self, Dir};
+use drigs_client::spawn_blocking;
+
+/// A temporary directory for downloads, which becomes the attempt's directory when the job starts. Dropping it removes the
+/// directory, unless that has been moved.
+pub struct Draft {
+    path: PathBuf,
+    target: AttemptDir,
+    account: Option<Account>,
+    shortfall: Arc<Shortfall>,
+    _in_use: oneshot::Sender<()>,
+}
+
+impl Draft {
+    /// Also returns the task that removes the directory.
+    pub(super) fn new(
+        path: PathBuf,
+        target: AttemptDir,
+        account: Option<Account>,
+        shortfall: Arc<Shortfall>,
+    ) -> (Draft, JoinHandle<()>) {
+        // A task removes the directory, because the last owner may be a thread with the job user's rights.
+        let ((_in_use, dropped), unused) = (oneshot::channel(), path.clone());
+        let removal = drigs_client::spawn(async move {
+            let _ = dropped.await;
+            let _ = spawn_blocking(move || crate::system::tree::remove(&unused)).await;
+        });
+        (Draft { path, target, account, shortfall, _in_use }, removal)
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns the attempt's directory, which this one will become.
+    pub(super) fn target(&self) -> &AttemptDir {
+        &self.target
+    }
+
+    pub(super) fn shortfall(&self) -> &Arc<Shortfall> {
+        &self.shortfall
+    }
+
+    pub(super) fn create(&self, plan: &Plan) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
+        self.shortfall.set_own_disk(&self.path)?;
+        let mut file = create_private(&self.path.join(PLAN_FILE))?;
+        file.write_all(&serde_json::to_vec(plan)?)?;
+        if plan.has_results() {
+            file.sync_all()?;
+        }
+        let used = [&plan.working_dir, &plan.checkpoint_dir];
+        for dir in [self.target.files(), self.target.path().join(CHECKPOINTS)] {
+            if !used.iter().any(|it| it.as_ref() == Some(&dir)) {
+                continue;
+            }
+            let dir = self.path.join(dir.file_name().unwrap_or_default());
+            fs::create_dir(&dir)?;
+            if let Some(account) = &self.account {
+                fs::set_permissions(&dir, Permissions::from_mode(0o700))?;
+                chown(&dir, Some(account.uid), Some(account.gid))?;
+                // The job must traverse the attempt's directory, `attempts/` and the data directory.
+                let parents = self.target.path().ancestors().skip(1).take(2);
+                parents.chain([&*self.path]).try_for_each(attempt_dir::allow_traversal)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Records what the worker later needs to find the attempt's output files, and whether to keep them.
+    pub(super) fn record_files(&self, discards_output: bool) -> io::Result<Duration> {
+        if discards_output {
+            create_private(&self.path.join(EXPENDABLE))?;
+        }
+        given::record(&self.path)
+    }
+
+    /// Returns a function that opens the checkpoint directory `path`, and creates it if necessary.
+    pub(super) fn checkpoint_opener(self: Arc<Self>, path: PathBuf) -> checkpoint::Enter {
+        Arc::new(move || {
+            if path.starts_with(self.target.path()) {
+                return self.enter(&path);
+            }
+            user::switch_thread(self.account.as_ref())?;
+            self.shortfall.set_destination(None);
+            fs::create_dir_all(&path).map_err(io_error("create", &path))?;
+            user::open_dir(&path).inspect(|it| self.shortfall.set_destination(Some(it)))
+        })
+    }
+
+    /// Returns a function that opens the directory `path`, into which `output` is restored. Also returns whether that directory is
+    /// inside the attempt's.
+    pub(super) fn output_opener(
+        self: Arc<Self>,
+        output: Output,
+        path: PathBuf,
+    ) -> (checkpoint::Enter, bool) {
+        let own = path.strip_prefix(self.target.path()).map(|it| self.path.join(it)).ok();
+        let is_new = own.is_some();
+        let enter = Arc::new(move || {
+            if let Some(own) =
+                own.as_ref().filter(|_| self.account.is_some() && output == Output::Results)
+            {
+                let created = attempt_dir::create_owned_dir(own, self.account.as_ref());
+                created
+                    .and_then(|()| attempt_dir::allow_traversal(&self.path))
+                    .map_err(io_error("create", own))?;
+            }
+            self.enter(&path)
+        });
+        (enter, is_new)
+    }
+
+    pub(super) fn enter_files(&self) -> blob::Result<Dir> {
+        self.enter(&self.target.files())
+    }
+
+    /// Opens a directory to download into, after switching the calling thread to the job's Unix user.
+    ///
+    /// `path` is where the job will find the directory. The attempt's own directory does not exist until the download ends, so a
+    /// path inside it is mapped to the same place in the temporary download directory.
+    pub(super) fn enter(&self, path: &Path) -> blob::Result<Dir> {
+        let own = user::open_dir(&self.path)?;
+        user::switch_thread(self.account.as_ref())?;
+        self.shortfall.set_destination(Some(&own));
+        match path.strip_prefix(self.target.path()) {
+            Ok(below) => user::create_below(&own, below),
+            Err(_) => user::open_dir(path).inspect(|it| self.shortfall.set_destination(Some(it))),
+        }
+    }
+
+    /// Records the files with which a node of a gang begins, so that it can tell them from those that it writes.
+    pub(super) async fn record_given(
+        self: &Arc<Self>,
+        ownership: Ownership,
+        plan: &Plan,
+    ) -> anyhow::Result<()> {
+        let (plan, own) = (plan.clone(), self.clone());
+        let list = move || {
+            // The draft must be opened before the thread has the rights of the job's user.
+            let top = user::open_dir(&own.path)?;
+            user::switch_thread(own.account.as_ref())?;
+            Ok(ownership.list_given(&plan, &|path| match path.strip_prefix(own.target.path()) {
+                Ok(below) => top.open_dir(below).ok(),
+                Err(_) => user::open_dir(path).ok(),
+            }))
+        };
+        let (given, draft) = (blob::on_thread(list).await?, self.clone());
+        Ok(spawn_blocking(move || given.write(&draft.path)).await??)
+    }
+}
