@@ -257,13 +257,17 @@ fn is_measurement(text: &str) -> bool {
     word.trim_end_matches(['%', ',']).parse::<f64>().is_ok()
 }
 
-/// Returns a line as a terminal shows it, without colours and without PyTorch's prefix `[rank0]: `.
-fn visible(line: &str) -> Quote {
+/// Returns a line without its colours and other escape sequences, and without text that a progress bar has overwritten.
+pub fn plain_line(line: &str) -> String {
     let mut parts = line.trim_end().rsplit('\r').next().unwrap_or_default().split('\x1b');
     let first = parts.next();
     let after_codes = parts.filter_map(|it| Some(it.split_once(char::is_alphabetic)?.1));
-    let text =
-        String::from_iter(first.into_iter().chain(after_codes)).replace(char::is_control, " ");
+    String::from_iter(first.into_iter().chain(after_codes))
+}
+
+/// Returns a line as a terminal shows it, without colours and without PyTorch's prefix `[rank0]: `.
+fn visible(line: &str) -> Quote {
+    let text = plain_line(line).replace(char::is_control, " ");
     split_rank(&text).unwrap_or(Quote { text, rank: None })
 }
 

@@ -87,8 +87,14 @@ pub async fn run(args: ArtifactsArgs, session: &mut Session<'_>) -> Result<(), F
     if !path.as_os_str().is_empty() {
         path = stored.select(&path).await?.1.path;
     } else if let Err(explanation) = stored.require_any() {
-        session.screen.note(explanation);
-        if !args.stored.checkpoint {
+        if args.stored.checkpoint {
+            session.screen.note(explanation);
+        } else if will_store_artifacts(target, session).await {
+            session.screen.note(format!(
+                "job {target} has stored no artifacts so far; a task uploads them when it ends. Until then, see `drigs artifacts --output-files {target}`"
+            ));
+        } else {
+            session.screen.note(explanation);
             output_files::print_hint(target, session).await;
         }
     }
@@ -101,6 +107,11 @@ pub async fn run(args: ArtifactsArgs, session: &mut Session<'_>) -> Result<(), F
         session.screen.note(format!("showing the first {limit} entries; raise --limit for more"));
     }
     Ok(())
+}
+
+async fn will_store_artifacts(target: TargetRef, session: &Session<'_>) -> bool {
+    let detail = session.api.job(target.job(), session.consistency).await;
+    detail.is_ok_and(|it| !it.job.status.is_final() && !it.spec.remote().artifacts.is_empty())
 }
 
 fn table(artifacts: &[Artifact], is_array: bool, screen: &Screen<'_>) -> String {

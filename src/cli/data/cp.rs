@@ -34,7 +34,7 @@ use crate::{
 };
 use drigs_client::api::{ApiError, ErrorKind, TargetRef};
 use drigs_client::blob::{self, Source, Sources, StoredFiles, StoredFilter, Walked};
-use drigs_core::model::{AttemptId, BlobKind, TaskId, TaskState, counted};
+use drigs_core::model::{AttemptId, BlobKind, JobId, TaskId, TaskState, UserName, counted};
 
 /// How long to wait for the artifacts of a job whose command has just ended.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -133,10 +133,7 @@ async fn copy_finished(
         Some(Place::Code) => {
             let (job, kind) = (target.job(), BlobKind::Files);
             // The listing that a job's readers get leaves out its code.
-            if let Ok(detail) = session.api.job(job, session.consistency).await
-                && !whoami::fetch(session).await?.may_act_as(&detail.job.user)
-            {
-                let owner = detail.job.user;
+            if let Some(owner) = other_owner(job, session).await? {
                 let message = format!("job {job} belongs to {owner}, and its code is private");
                 return Err(ApiError::new(ErrorKind::Denied, message).into());
             }
@@ -189,13 +186,30 @@ async fn copy_finished(
     let is_stored = output.is_some();
     let finished =
         Finished { api, attempts, stored, output, path, node, used_worker: Arc::default() };
-    let report = copy(finished.sources(), destination, &mut session.screen).await?;
+    let mut copied = copy(finished.sources(), destination, &mut session.screen).await;
+    if let Err(failure) = &mut copied
+        && failure.kind == Some(ErrorKind::Denied)
+        && let Some(owner) = other_owner(target.job(), session).await?
+    {
+        let job = target.job();
+        failure.message = format!(
+            "job {job} belongs to {owner}, and the files that it has not stored as artifacts are private; ask {owner} to run `drigs update {job} --artifacts PATH`"
+        );
+    }
+    let report = copied?;
     if reads_store && !is_stored && finished.used_worker.load(Relaxed) {
         session.screen.note(format!(
             "drigs: job {target} has not stored these files, so they were copied from its directory on the worker, as it is now"
         ));
     }
     Ok(report)
+}
+
+/// Returns the job's owner, if that is someone as whom the user may not act.
+async fn other_owner(job: JobId, session: &Session<'_>) -> Result<Option<UserName>, Failure> {
+    let Ok(detail) = session.api.job(job, session.consistency).await else { return Ok(None) };
+    let user = whoami::fetch(session).await?;
+    Ok(Some(detail.job.user).filter(|owner| !user.may_act_as(owner)))
 }
 
 /// Whether the job has completed on several nodes, and its snapshot stands for artifacts. Only that has what one node has renamed or
@@ -265,8 +279,12 @@ async fn copy_running(
         Ok(report) => return Ok(Some(report)),
         Err(error) => error,
     };
-    if failure.kind == Some(ErrorKind::Denied) {
-        failure.message += ". The directory of a running job is private";
+    if failure.kind == Some(ErrorKind::Denied)
+        && let Some(owner) = other_owner(target.job(), session).await?
+    {
+        failure.message = format!(
+            "job {target} belongs to {owner}, and the directory of a running job is private; its readers can copy its artifacts once it has ended"
+        );
     }
     if matches!(failure.kind, Some(ErrorKind::Conflict | ErrorKind::Unavailable)) {
         if can_restart && finishes_soon(attempt.task, session).await {

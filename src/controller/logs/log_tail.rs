@@ -2,6 +2,7 @@
 //! deleted the output.
 
 use drigs_client::api::{LogChunk, LogRequest, TargetRef};
+use drigs_client::last_error::plain_line;
 use drigs_core::model::{AttemptId, Bytes, EndReason, Ending, Tail};
 
 /// Number of output lines that `drigs explain` shows for a failure.
@@ -35,10 +36,9 @@ pub fn to_chunk(tail: &Tail, attempt: AttemptId, request: &LogRequest, reason: &
 
 /// Returns the last lines of a failed task's output, formatted for `drigs explain`.
 pub fn excerpt(tail: &Tail, name: TargetRef) -> Vec<String> {
-    let lines: Vec<&str> = tail.text.lines().filter(|line| !line.trim().is_empty()).collect();
+    let lines =
+        Vec::from_iter(tail.text.lines().map(plain_line).filter(|it| !it.trim().is_empty()));
     let last = lines[lines.len().saturating_sub(EXCERPT_LINES)..].iter();
-    // Drop text that a progress bar overwrote.
-    let last = last.map(|line| line.trim_end().rsplit('\r').next().unwrap_or_default());
     let intro = format!("last lines of output (`drigs logs {name}` shows all):");
     std::iter::once(intro).chain(last.map(|line| format!("  {line}"))).collect()
 }
@@ -65,7 +65,9 @@ mod tests {
 
     #[test]
     fn the_excerpt_has_the_last_visible_lines() {
-        let text = String::from("begun\nstep 1\nstep 2\n 10%\r 99%\nTraceback:\n\n  line 7\nNo!\n");
+        let text = String::from(
+            "begun\nstep 1\nstep 2\n 10%\r 99%\nTraceback:\n\n  line 7\n\x1b[36mNo\x1b[0m!\n\x1b[?25h\n",
+        );
         let tail = Tail { text, of: Bytes(5000), rank: None };
         expect![[r#"
             last lines of output (`drigs logs 12.3` shows all):
