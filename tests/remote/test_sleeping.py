@@ -129,6 +129,7 @@ class Sleeping(SleepTest):
         for name, reason in ("crowded", rf"QUEUED: .*insufficient GPUs.*{holder}.0.1 is using"), ("deaf", "port"):
             response = self.request(f"{self.gateways[0]}/ann/{name}/")
             self.assertEqual((response.status, response.headers["Retry-After"]), (503, "1"))
+            self.assertEqual(response.headers["X-Should-Retry"], "false")
             self.assertRegex(json.load(response)["detail"], reason)
 
     def test_the_bodies_of_waiting_requests_are_bounded(self):

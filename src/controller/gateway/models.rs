@@ -153,6 +153,15 @@ pub fn error_response(problem: Problem) -> Response {
     Response::from_parts(parts, json!({ "error": error, "detail": message }).to_string().into())
 }
 
+/// Returns an error for a URL outside `/v1`. OpenAI's clients use those too, and show only `error.message`.
+pub fn with_message(problem: Problem) -> Response {
+    let mut body = json!(problem);
+    body["error"] = json!({ "message": problem.detail() });
+    let (mut parts, _) = problem.into_response().into_parts();
+    parts.headers.remove(header::CONTENT_LENGTH);
+    Response::from_parts(parts, body.to_string().into())
+}
+
 /// `boundary` is set for a multipart form.
 fn model_in_body(body: Bytes, boundary: Option<String>) -> Result<Option<String>, String> {
     match boundary {

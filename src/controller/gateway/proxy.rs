@@ -63,6 +63,14 @@ struct Route {
     is_probe: bool,
 }
 
+/// An error of the gateway.
+struct Failure {
+    problem: Problem,
+    /// Whether the request has waited in vain for the service to wake. A client that repeated it would only wait again, or learn
+    /// that the service no longer exists.
+    has_waited: bool,
+}
+
 #[derive(Default)]
 struct ConnectionState {
     /// The authenticated caller of the latest request on this connection.
@@ -94,19 +102,28 @@ impl Proxy {
         let prefix = Key::Path(split_path(request.uri()).0.to_owned());
         let is_for_models =
             request.uri().path().starts_with("/v1/") && self.auth.registry.get(&prefix).is_none();
-        match self.route(request, is_for_models).await {
-            Ok(response) => response,
-            Err(problem) if is_for_models => models::error_response(problem),
-            Err(problem) => problem.into_response(),
+        let Failure { problem, has_waited } = match self.route(request, is_for_models).await {
+            Ok(response) => return response,
+            Err(failure) => failure,
+        };
+        let mut response = if is_for_models {
+            models::error_response(problem)
+        } else {
+            models::with_message(problem)
+        };
+        if has_waited {
+            // OpenAI's clients otherwise repeat a request twice after status 503.
+            headers::set(response.headers_mut(), "x-should-retry", "false");
         }
+        response
     }
 
-    async fn route(&self, request: Request, is_for_models: bool) -> Result<Response, Problem> {
+    async fn route(&self, request: Request, is_for_models: bool) -> Result<Response, Failure> {
         let (mut parts, body) = request.into_parts();
         let host = headers::text(&parts.headers, "host");
         if parts.method == Method::CONNECT || host.parse::<Authority>().is_err() {
             let detail = "the request uses CONNECT or has no valid `Host` header; send an ordinary HTTP request for /USER/NAME/";
-            return Err(Problem::new(ErrorKind::Invalid, detail));
+            return Err(Problem::new(ErrorKind::Invalid, detail).into());
         }
         parts.extensions.insert(ConnectInfo(self.peer));
         self.state.lock().principal = None;
@@ -139,7 +156,7 @@ impl Proxy {
         parts: Parts,
         body: Body,
         client: &Client,
-    ) -> Result<Response, Problem> {
+    ) -> Result<Response, Failure> {
         client.principal.require(Role::User, ACTION)?;
         let registry = &self.auth.registry;
         let usable = || {
@@ -172,7 +189,7 @@ impl Proxy {
         client: &Client,
         service: &Service,
         route: Route,
-    ) -> Result<Response, Problem> {
+    ) -> Result<Response, Failure> {
         let host = headers::text(&parts.headers, "host").to_owned();
         let url = PublicUrl { scheme: self.auth.scheme, host, prefix: service.prefix.clone() };
         parts.version = Version::HTTP_11;
@@ -206,7 +223,7 @@ impl Proxy {
         client: &Client,
         url: &PublicUrl,
         Route { key, path: rest, is_probe }: &Route,
-    ) -> Result<Response<ResponseBody>, Problem> {
+    ) -> Result<Response<ResponseBody>, Failure> {
         let (registry, began) = (&self.auth.registry, Instant::now());
         let (mut tries, mut overloaded) = (0, Vec::new());
         let mut overload: Option<ApiError> = None;
@@ -215,10 +232,12 @@ impl Proxy {
         loop {
             let available = registry.load.available.notified();
             let service = registry.find(key).await.map_err(|error| match awaited {
-                Some(job) => unavailable(format!(
-                    "{key} ended while it was starting; see `drigs logs {job}`"
-                )),
-                None => error,
+                Some(job) => {
+                    let message =
+                        format!("{key} ended while it was starting; see `drigs logs {job}`");
+                    Failure { problem: unavailable(message).into(), has_waited: true }
+                }
+                None => error.into(),
             })?;
             client.authorize(&service)?;
             self.audit(&client.principal, &service.prefix);
@@ -232,7 +251,8 @@ impl Proxy {
                 }
                 if began.elapsed() >= waker.map_or(READY_TIMEOUT, |it| it.timeout) {
                     let cause = self.why_not_ready(client, &service, waker).await;
-                    return Err(unavailable(format!("{key} is not ready: {cause}")).into());
+                    let problem = unavailable(format!("{key} is not ready: {cause}")).into();
+                    return Err(Failure { problem, has_waited: waker.is_some() });
                 }
                 if let Some(waker) = waker {
                     counted.wait_for(waker.job)?;
@@ -274,7 +294,7 @@ impl Proxy {
                         anyhow::Error::new(error),
                         attempt.task
                     );
-                    return Err(bad_gateway(url, &cause));
+                    return Err(bad_gateway(url, &cause).into());
                 }
             }
         }
@@ -311,6 +331,18 @@ impl Proxy {
             info!(target: "audit", who = %principal, from, what = ACTION, on = prefix, "allowed");
             state.audited = pair;
         }
+    }
+}
+
+impl From<Problem> for Failure {
+    fn from(problem: Problem) -> Failure {
+        Failure { problem, has_waited: false }
+    }
+}
+
+impl From<ApiError> for Failure {
+    fn from(error: ApiError) -> Failure {
+        Problem::from(error).into()
     }
 }
 
