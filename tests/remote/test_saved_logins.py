@@ -1,10 +1,12 @@
 """Saved logins, `drigs dashboard` and local service URLs while the controllers change."""
 
 import contextlib
+import functools
 import http.client
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import unittest
@@ -125,11 +127,13 @@ class Following(unittest.TestCase):
             process = ann.spawn(DRIGS, "services", "app", "--local-port=0", "--no-header", stdout=subprocess.PIPE)
             url = urlsplit(process.stdout.readline().split()[4])
             self.assertEqual((url.scheme, url.hostname, url.path), ("http", "127.0.0.1", "/ann/app/"))
+            adding = ann.spawn(DRIGS, "services", "--local-port=0", "--add-token", "--no-header", stdout=subprocess.PIPE)
+            adding_port = urlsplit(adding.stdout.readline().split()[4]).port
 
-            def get(path="", token=token, uid=0):
-                connection = connect(url.port, uid)
+            def get(path="", token=token, uid=0, port=url.port, headers=()):
+                connection = connect(port, uid)
                 self.addCleanup(connection.close)
-                connection.request("GET", url.path + path, headers={"Authorization": f"Bearer {token}"} if token else {})
+                connection.request("GET", url.path + path, headers=dict(headers) | ({"Authorization": f"Bearer {token}"} if token else {}))
                 return connection.getresponse()
 
             def serving_pid():
@@ -139,16 +143,32 @@ class Following(unittest.TestCase):
             pid = wait_for("the service", serving_pid, interval=0.5)
             self.assertEqual(get(token=None).status, 401)
             self.assertIn("another user", json.load(get(uid=65534))["detail"])
+            get_with_login = functools.partial(get, token=None, port=adding_port)
+            self.assertIn("another user", json.load(get_with_login(uid=65534))["detail"])
+            # openai/openai-go#552: a client without a key sends an empty one. Node.js sends `Sec-Fetch-Mode`.
+            for header in {}, {"Authorization": "Bearer"}, {"X-API-Key": "unused"}, {"Sec-Fetch-Mode": "cors"}, {"Host": "localhost"}:
+                self.assertEqual(json.load(get_with_login(headers=header))["pid"], pid)
+            for header in {"Origin": "null"}, {"Sec-Fetch-Site": "cross-site"}, {"Host": "rebound.example"}:
+                self.assertIn("refuses browsers", json.load(get_with_login(headers=header))["detail"])
+            self.assertIn("--local-port", ann.error("services", "--add-token"))
             self.assertIn("another --local-port", ann.error("services", "--local-port", url.port))
             self.assertIn("no unfinished job", ann.error("services", "other", "--local-port=0"))
             grow(cluster)
             wait_for("the command to learn the controllers", lambda: "10.77.0.3" in ann.config.read_text())
-            stream = get("quiet")
-            self.assertEqual(stream.status, 200)
+            streams = [get("quiet"), get_with_login("quiet")]
+            self.assertEqual([it.status for it in streams], [200, 200])
+            websocket = self.enterContext(socket.create_connection(("127.0.0.1", adding_port), TIMEOUT))
+            websocket.sendall(b"GET /ann/app/upgrade HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
+            self.assertRegex(websocket.recv(4096), b"(?s)^HTTP/1.1 101 .*\r\n\r\n$")
+            websocket.sendall(b"x")
+            self.assertEqual(websocket.recv(1), b"x")
             destroy(cluster.controllers[0])
             # An open response fails, and does not wait for the dead machine.
-            self.assertRaises((http.client.IncompleteRead, ConnectionError), stream.read)
+            for stream in streams:
+                self.assertRaises((http.client.IncompleteRead, ConnectionError), stream.read)
+            self.assertEqual(websocket.recv(1), b"")
             self.assertEqual(wait_for("the service to answer again", serving_pid, interval=0.5), pid)
+            wait_for("the other port to answer again", lambda: get_with_login().status == 200, interval=0.5)
             process.send_signal(signal.SIGINT)
             self.assertEqual(process.wait(TIMEOUT), 0)
 

@@ -12,3 +12,4 @@ pub(crate) mod shell;
 pub(crate) mod ssh;
 pub(crate) mod ssh_proxy;
 pub(crate) mod step;
+mod token_proxy;

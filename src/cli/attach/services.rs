@@ -15,6 +15,9 @@ pub struct ServicesArgs {
     /// Serve the services at this port of 127.0.0.1 until Ctrl-C, so that their URLs outlast any controller; 0 picks a free port
     #[arg(long, value_name = "PORT", conflicts_with = "watch")]
     local_port: Option<u16>,
+    /// With --local-port: add your token to each request from your account, so that clients need none. Browsers are refused
+    #[arg(long, requires = "local_port")]
+    add_token: bool,
     #[command(flatten)]
     watch: Watch,
 }
@@ -33,7 +36,7 @@ pub async fn run(args: ServicesArgs, session: &mut Session<'_>) -> Result<(), Fa
     let name = args.name.as_deref();
     if let Some(port) = args.local_port {
         let mut list = select(session, name).await?;
-        return local_gateway::serve(port, session, |url, session| {
+        return local_gateway::serve(port, args.add_token, session, |url, session| {
             list.gateways = vec![url];
             show(&list, name, session)
         })

@@ -113,24 +113,23 @@ impl Upstream {
     /// # Errors
     /// No controller accepts the connection. `local` has not been used then.
     pub async fn relay(&self, local: &mut TcpStream) -> anyhow::Result<()> {
-        let (deadline, mut current) = (Instant::now() + RETRY_TIME, self.current.subscribe());
-        let mut remote = loop {
-            let address = current.borrow_and_update().clone();
-            match self.open(&address).await {
-                Ok(remote) if !current.has_changed()? => break remote,
-                Err(error) if Instant::now() >= deadline => {
-                    return Err(
-                        error.context(format!("The controller at {address} is unreachable"))
-                    );
-                }
-                Ok(_) | Err(_) => sleep(RETRY_INTERVAL).await,
-            }
-        };
+        let (mut remote, mut current) = self.open_with_retries().await?;
         tokio::select! {
             _ = copy_bidirectional(local, &mut remote) => {}
             _ = current.changed() => {}
         }
         Ok(())
+    }
+
+    /// Opens an HTTP connection, which a failover closes. Fails if no controller accepts it.
+    pub async fn connect_with_retries(&self) -> anyhow::Result<http1::SendRequest<Body>> {
+        let (stream, current) = self.open_with_retries().await?;
+        handshake(stream, current).await
+    }
+
+    pub async fn next_failover(&self) {
+        // The sender lives as long as `self`.
+        let _ = self.current.subscribe().changed().await;
     }
 
     /// Sends a request, with retries. Only a GET is repeated after it may have reached a controller.
@@ -260,18 +259,26 @@ impl Upstream {
         Ok(timeout(TIMEOUT, discovery::connect_http(&self.connector, address)).await??)
     }
 
-    /// Opens a connection for one request. A failover closes it, because a stream from a dead machine would never end.
-    async fn connect(&self, address: &str) -> anyhow::Result<http1::SendRequest<Body>> {
-        let mut current = self.current.subscribe();
-        let stream = self.open(address).await?;
-        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        drigs_client::spawn(async move {
-            tokio::select! {
-                _ = connection => {}
-                _ = current.changed() => {}
+    /// Also returns a receiver that changes at the next failover.
+    async fn open_with_retries(&self) -> anyhow::Result<(HttpStream, watch::Receiver<String>)> {
+        let (deadline, mut current) = (Instant::now() + RETRY_TIME, self.current.subscribe());
+        loop {
+            let address = current.borrow_and_update().clone();
+            match self.open(&address).await {
+                Ok(remote) if !current.has_changed()? => return Ok((remote, current)),
+                Err(error) if Instant::now() >= deadline => {
+                    return Err(
+                        error.context(format!("The controller at {address} is unreachable"))
+                    );
+                }
+                Ok(_) | Err(_) => sleep(RETRY_INTERVAL).await,
             }
-        });
-        Ok(sender)
+        }
+    }
+
+    async fn connect(&self, address: &str) -> anyhow::Result<http1::SendRequest<Body>> {
+        let current = self.current.subscribe();
+        handshake(self.open(address).await?, current).await
     }
 
     /// Returns the `host:port` in a controller's URL.
@@ -302,4 +309,19 @@ impl Upstream {
         }
         Ok(sender.send_request(request.map(Body::from)).await?)
     }
+}
+
+/// Starts HTTP on `stream`. A change of `current` closes the connection, because a response from a dead machine would never end.
+async fn handshake(
+    stream: HttpStream,
+    mut current: watch::Receiver<String>,
+) -> anyhow::Result<http1::SendRequest<Body>> {
+    let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    drigs_client::spawn(async move {
+        tokio::select! {
+            _ = connection.with_upgrades() => {}
+            _ = current.changed() => {}
+        }
+    });
+    Ok(sender)
 }
