@@ -50,7 +50,10 @@ def stream_reply(client: openai.OpenAI, messages: Messages, args: argparse.Names
     model = args.model or only_model(client)
     options = {"max_tokens": args.max_tokens, "temperature": args.temperature}
     reply, is_complete = "", False
-    for chunk in client.chat.completions.create(model=model, messages=messages, stream=True, **options):
+    stream = client.chat.completions.create(model=model, messages=messages, stream=True, **options)
+    # The headers can take minutes while the model wakes, so only the body gets the shorter timeout.
+    stream.response.request.extensions["timeout"]["read"] = args.timeout
+    for chunk in stream:
         for choice in chunk.choices:
             print(choice.delta.content or "", end="", flush=True)
             reply += choice.delta.content or ""
@@ -79,6 +82,7 @@ def main() -> None:
     parser.add_argument("--history", type=Path, default="chat.json", help="the conversation's file (default: %(default)s)")
     parser.add_argument("--max-tokens", type=int, default=512)
     parser.add_argument("--temperature", type=float, default=0.3)
+    parser.add_argument("--timeout", type=float, default=60, help="seconds of silence that end a started reply (default: %(default)s)")
     args = parser.parse_args()
     http = openai.DefaultHttpxClient(verify=ssl.create_default_context(cafile=os.environ.get("DRIGS_TLS_CA")))
     # A local cluster without a secret needs no token, but the client requires a key.
