@@ -22,6 +22,7 @@ INSTALLS = {
 PACKAGES = {
     "remote/test_editable_installs": "editables hatchling setuptools uv uv-build",
     "remote/test_fixed_run": "lightning numpy",
+    "remote/test_guide": "accelerate lightning openai rich tensorboard transformers",
     "remote/test_jupyter": "jupyterlab",
     "remote/test_libraries_resume": "accelerate lightning transformers",
     "remote/test_model_turns": "gguf huggingface-hub openai safetensors",

@@ -38,7 +38,6 @@ mod startup_errors;
 mod supervision;
 mod support;
 mod surface;
-mod tasks;
 mod third_party;
 mod tidy;
 mod tls;

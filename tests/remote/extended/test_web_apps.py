@@ -31,9 +31,9 @@ JUPYTER_CONFIG = {
 
 
 def documented_arguments(service: str) -> list[str]:
-    """Returns the arguments of the manual's `drigs submit` for a service, without its GPU."""
+    """Returns the arguments of the manual's `drigs submit` for a service, without its package and GPU."""
     manual = (ROOT / "docs/guide/services.md").read_text().replace("\\\n", "")
-    [arguments] = re.findall(rf"^drigs submit (?:-G 1 )?(--service {service} .*)", manual, re.M)
+    [arguments] = re.findall(rf"^drigs submit --with \w+ (?:-G 1 )?(--service {service} .*)", manual, re.M)
     return shlex.split(arguments)
 
 
