@@ -183,6 +183,8 @@ class Pages(GuideTest):
         self.assertEqual(self.user.read("model.pt"), "weights\n")
         self.check("drigs results", "0.25")
         self.check(self.take("drigs run").replace(IMAGE, str(image)).replace("/data:/data", f"{data}:/data"), "cats")
+        self.ann.drigs("dataset", "create", "pets", data)
+        self.check(f"drigs run --container {image} --files . --dataset pets=data -- cat data/labels", "cats")
 
     @page
     def test_data(self):
