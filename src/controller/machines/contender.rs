@@ -216,10 +216,13 @@ pub fn check_client(
     Err(ApiError::new(ErrorKind::Unavailable, message))
 }
 
-/// Adapts the answer to an older agent of another lineage, which gives way to any newer leader, whatever it loses.
+/// Adapts `orders` for an agent of an earlier release whose machine is in another lineage.
+///
+/// Such an agent compares no writes. It joins any leader of a lineage that was rebuilt later, even if that discards its own work.
+/// So if its machine has a controller, the answer hides that this controller leads, until an admin has chosen this lineage.
 pub fn answer_older_agent(orders: &mut MachineOrders, report: &MachineReport) {
     match orders.contender.as_mut().filter(|it| it.replaces.get(&report.cluster_id) == Some(&ALL)) {
-        // It learns the true values with its next report.
+        // A date far in the future makes the agent join. It learns the true values with its next report.
         Some(Contender { lineage, .. }) => {
             (lineage.rebuilt_at, lineage.is_unconfirmed) = (Timestamp(u64::MAX / 2), false)
         }

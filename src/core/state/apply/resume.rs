@@ -30,7 +30,10 @@ impl State {
         }
     }
 
-    /// Deletes the copied checkpoints of the nodes that `task` lacks, after a commit by an attempt whose nodes are not coordinated.
+    /// Deletes the checkpoints that a resumed task has inherited for node numbers that its attempt does not have.
+    ///
+    /// Nodes that are not coordinated each replace only their own checkpoint. If the original job had more nodes, the extra
+    /// checkpoints would never be replaced, and every restore would go back to their step.
     pub(super) fn drop_unused_copies(&mut self, task: TaskId) {
         let attempt = self.tasks.get(&task).and_then(|it| it.attempt());
         let nodes = attempt.map_or(u32::MAX, |it| it.parts.len() as u32);

@@ -65,9 +65,11 @@ struct History {
 #[derive(Clone, Copy)]
 struct Point {
     at: BootTime,
-    /// The job's highest use in the period, and in its life until then.
+    /// The job's highest use during the period.
     held: u64,
+    /// The job's highest use from its first sample to the end of the period.
     peak: u64,
+    /// The use outside DRIGS at the start of the period.
     outside: u64,
 }
 

@@ -104,7 +104,7 @@ fn all_stores_give_way_in_one_order() {
 /// hashicorp/nomad#3421: the limit on the number of finished allocations removed those that someone had to examine. In
 /// google/turbinia#915, output that was already uploaded filled the workers.
 #[test]
-fn given_are_exempt_from_the_limits_unless_they_are_expendable() {
+fn output_files_are_exempt_from_the_limits_unless_they_are_expendable() {
     let (_root, dir) = data_dir();
     let markers: [&[&str]; 4] = [&[], &[EXPENDABLE, KEEP], &[EXPENDABLE], &[]];
     let files = Vec::from_iter((1..).zip(markers).map(|(job, it)| finished(&dir, job, it)));

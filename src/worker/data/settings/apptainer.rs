@@ -52,7 +52,7 @@ pub struct Instance {
     pub(crate) working_dir: Option<String>,
     /// Whether the image's entry point precedes the command.
     pub uses_entrypoint: bool,
-    /// Set if the container is a [step's own](crate::shim::apptainer::step). Has the names from `srun --container-env`.
+    /// The names in `srun --container-env`, if the container runs [one step](crate::shim::apptainer::step). `None` for a job's container.
     pub(crate) step_variables: Option<Vec<String>>,
 }
 

@@ -181,7 +181,8 @@ fn install_own_package(
         [] => run(install.copy()),
         _ => run(install.copy().arg(flag).arg(build.write("pins.txt", lines)?)),
     };
-    // As requirements, the pins also keep what their own packages pin.
+    // A requirements file does not list its packages' dependencies. With `-r`, uv also obeys the versions that those packages require,
+    // which it would not do for constraints (`-c`).
     match run_with(if is_list { "-r" } else { "-c" }, &pins) {
         Err(error) if mentions(&error.output, "when resolving dependencies|conflicting URLs") => {
             run_with("--overrides", &frozen)?
