@@ -114,6 +114,7 @@ class StopSignal(StopTest):
             script = f"trap 'sleep 0.5; kill $!; exit 143' TERM; sh -c '{writer.format(command)}' & wait"
             [job] = self.cancel([script], "--checkpoint-sync").values()
             self.assertIn("seems unfinished", self.cluster.drigs("logs", job).stdout, command)
+            self.assertNotIn("model.bin", self.cluster.drigs("artifacts", "--checkpoint", job).stdout, command)
 
     def test_a_closed_save_is_stored_whatever_the_exit_code(self):
         for code in 1, 128, 255:
