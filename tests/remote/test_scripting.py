@@ -56,13 +56,13 @@ parser = argparse.ArgumentParser()
 parser.add_argument("--lr", type=float)
 parser.add_argument("--epochs", type=int, default=3)
 args = parser.parse_args()
-saved = os.environ.get("DRIGS_RESTORE_CHECKPOINT")
-first = int(pathlib.Path(saved).read_text()) if saved else 0
+saved = pathlib.Path("state")
+first = int(saved.read_text()) if saved.exists() else 0
 for step in range(first, args.epochs):
     with open(os.environ["DRIGS_RESULTS_FILE"], "a") as file:
         print(json.dumps({"step": step, "loss": abs(args.lr - 0.1) + 1e-05}), file=file)
     print("step", step, flush=True)
-pathlib.Path(os.environ["DRIGS_CHECKPOINT_DIR"], "state").write_text(str(args.epochs))
+saved.write_text(str(args.epochs))
 os.makedirs("out", exist_ok=True)
 pathlib.Path("out/weights").write_text(f"{args.lr} from {first} to {args.epochs}")
 time.sleep(600 if args.lr > 1 else 0)
