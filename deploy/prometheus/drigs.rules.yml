@@ -70,7 +70,7 @@ groups:
         labels: {severity: warning, alias: DrigsWorkerUnreachable}
         annotations:
           summary: "{{ $value }} tasks are on unreachable workers"
-          description: The tasks are requeued once they have certainly stopped. If a machine is permanently down, `drigs worker forget NAME` requeues them now.
+          description: The tasks are requeued once they have certainly stopped. If a machine is permanently down, `drigs worker delete NAME` requeues them now.
       - alert: DrigsQueueStandsStill
         expr: drigs:leader:queued_jobs > 0 and drigs:leader:running_jobs == 0
         for: 15m

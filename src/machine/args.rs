@@ -63,7 +63,7 @@ pub struct InitArgs {
     /// Interval between backups [default: 24h]
     #[arg(long, value_name = "TIME", value_parser = period, help_heading = CLUSTER)]
     pub(crate) backup_every: Option<Millis>,
-    /// With --adopt: the file ca.key from `drigs cluster init`
+    /// With --adopt: the file ca.key from `drigs cluster certificates`
     #[arg(long, value_name = "FILE", requires = "adopt", help_heading = EXISTING)]
     pub(crate) ca_key: Option<PathBuf>,
     /// Rebuild a lost cluster from one of the directories in a machine's DIR/backups or DIR/set-aside

@@ -203,7 +203,7 @@ fn each_role_allows_exactly_its_calls() {
         lab.wait(api.submit(request)).map_err(|error| error.message)
     };
     assert!(submitted("--user ann --name ann-again").is_ok());
-    let others = "user bob cannot submit to queue `lab`; see `drigs queues -o wide`";
+    let others = "user bob cannot submit to queue `lab`; see `drigs queue list -o wide`";
     assert_eq!(submitted("--user bob --name bob"), Err(others.to_owned()));
 
     // With a user token, the job belongs to the token's user, whichever user the request names.

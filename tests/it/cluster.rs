@@ -89,7 +89,10 @@ fn jobs_of_a_lost_worker_move_only_after_lost_after() {
     lab.wait_for_state(waits, TaskState::Recovering);
     let why = lab.drigs(&["explain", &waits.to_string()]);
     let why = String::from_utf8_lossy(&why.stdout).into_owned();
-    assert!(why.contains("worker-1") && why.contains("forget"), "explain says:\n{why}");
+    assert!(
+        why.contains("worker-1") && why.contains("drigs worker delete"),
+        "explain says:\n{why}"
+    );
 
     wait_until("the job runs on another worker", || lines(&file).len() == 2);
     let took = lost_at.elapsed();

@@ -1,4 +1,4 @@
-//! GPU handling from a simulated NVML library up to the planner. `report_N` tests replay the reports in `tests/GPU_REPORTS.md`.
+//! GPU handling from a simulated NVML library up to the planner. `report_N` tests replay the reports in `tests/reports/gpus.md`.
 
 mod isolation;
 mod metrics;

@@ -1,4 +1,4 @@
-//! Checks of the source code: the use of libraries, purity and unfinished work.
+//! Checks of the source code: the use of libraries, purity, unfinished work and the names of commands.
 
 use std::{
     fs,
@@ -80,6 +80,56 @@ fn no_file_is_unfinished() {
     report(&violations);
 }
 
+/// The renamed commands are those in the table of the page that `LIST` names. Only that page and the changelog may have them.
+#[test]
+fn no_message_or_page_advises_an_older_command_name() {
+    const LIST: &str = "docs/administration/upgrades.md";
+    let roots = [
+        "README.md",
+        "docs",
+        "deploy",
+        "examples",
+        "proto",
+        "python/drigs",
+        "python/README.md",
+        "src",
+    ];
+    let endings = ["rs", "md", "js", "html", "py", "proto", "yml", "env", "service"];
+    let files = Vec::from_iter(roots.iter().flat_map(|it| files(it, &endings)));
+    let list = &files.iter().find(|it| it.path == LIST).expect("the page exists").text;
+    let table = list.split_once("| command | older name |\n|---|---|\n").expect("a table").1;
+    let cells = table.lines().map_while(|row| row.split('|').nth(2));
+    let older = Vec::from_iter(cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)));
+    let advises = |text: &str| older.iter().any(|name| names_command(text, name));
+    for text in ["run `drigs queues`", "`queue-set a`", "`drigs worker drain|forget NAME`"] {
+        assert!(advises(text), "{text}");
+    }
+
+    let mut violations = Vec::new();
+    for file in files.iter().filter(|it| it.path != LIST && !it.path.contains("tests")) {
+        for (line, text) in (1..).zip(file.without_tests().lines()) {
+            if advises(text) {
+                violations.push(format!("{}:{line}: see {LIST}#older-names: {text}", file.path));
+            }
+        }
+    }
+    report(&violations);
+}
+
+/// Returns whether `text` has `command` after `drigs` or a backquote, also as an alternative in `worker drain|resume`.
+///
+/// A plain word such as `reservations` counts only after `drigs`, because it can also be a JSON key.
+fn names_command(text: &str, command: &str) -> bool {
+    let (noun, verb) = command.split_at(command.rfind(' ').map_or(0, |at| at + 1));
+    let prefixes = ["drigs "].into_iter().chain(command.contains([' ', '-']).then_some("`"));
+    let mut rests = prefixes.flat_map(|prefix| text.split(prefix).skip(1));
+    rests.any(|rest| {
+        let is_end = |c: char| !c.is_alphanumeric() && !"-_|".contains(c);
+        let verbs = rest.strip_prefix(noun).and_then(|it| it.split(is_end).next());
+        verbs.is_some_and(|verbs| verbs.split('|').any(|it| it == verb))
+    })
+}
+
 fn report(violations: &[String]) {
     assert!(violations.is_empty(), "\n{}", violations.join("\n"));
 }
@@ -100,10 +150,14 @@ impl Source {
         first.strip_suffix(".rs").unwrap_or(first)
     }
 
+    /// Returns the source without the test module at its end.
+    fn without_tests(&self) -> &str {
+        &self.text[..self.text.find("#[cfg(test)]\nmod tests {").unwrap_or(self.text.len())]
+    }
+
     /// Returns the source without comments and without the test module at its end.
     fn code(&self) -> String {
-        let end = self.text.find("#[cfg(test)]\nmod tests {").unwrap_or(self.text.len());
-        let lines = self.text[..end].lines();
+        let lines = self.without_tests().lines();
         lines.map(|line| line.split("//").next().unwrap_or_default()).collect::<Vec<_>>().join("\n")
     }
 }
@@ -132,10 +186,10 @@ fn the_docker_image_is_built_from_every_member() {
     }
 }
 
-/// Every test named in `tests/GPU_REPORTS.md` must exist, and every `report_N` test must be named in row N.
+/// Every test named in `tests/reports/gpus.md` must exist, and every `report_N` test must be named in row N.
 #[test]
 fn gpu_reports_name_their_tests() {
-    let table = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/GPU_REPORTS.md");
+    let table = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/reports/gpus.md");
     let table = fs::read_to_string(table).expect("the table can be read");
     let rows = table.lines().filter(|line| line.starts_with('|'));
     let rows: Vec<&str> = rows.skip(2).collect();
@@ -168,13 +222,18 @@ fn tests_of_reports(text: &str) -> Vec<String> {
 
 /// Every Rust source below `dir`, with its path from the package's root.
 fn sources(dir: &str) -> Vec<Source> {
+    files(dir, &["rs"])
+}
+
+/// Every file at or below `dir` whose name has one of `endings`.
+fn files(dir: &str, endings: &[&str]) -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut pending = vec![root.join(dir)];
     let mut found = Vec::new();
     while let Some(path) = pending.pop() {
         if path.is_dir() {
             pending.extend(entries(&path));
-        } else if path.extension().is_some_and(|end| end == "rs") {
+        } else if path.extension().is_some_and(|end| endings.iter().any(|it| end == *it)) {
             let text = fs::read_to_string(&path).expect("a source can be read");
             let path =
                 path.strip_prefix(root).expect("a path in the package").display().to_string();

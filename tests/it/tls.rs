@@ -1,4 +1,4 @@
-//! A TLS cluster with certificates from `drigs cluster init`.
+//! A TLS cluster with certificates from `drigs cluster certificates`.
 
 use std::{path::Path, process::Command};
 

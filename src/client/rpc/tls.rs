@@ -48,7 +48,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// The TLS flags of a controller.
 #[derive(Args, Clone, Debug, Default)]
 pub struct TlsArgs {
-    /// Controller certificate; enables TLS. `drigs cluster init` creates the certificate, key and CA files
+    /// Controller certificate; enables TLS. `drigs cluster certificates` creates the certificate, key and CA files
     #[arg(long, env = "DRIGS_TLS_CERT", value_name = "FILE", requires = "tls_key")]
     pub tls_cert: Option<PathBuf>,
     /// Private key for --tls-cert
@@ -273,7 +273,7 @@ impl Tls {
         } else {
             return Ok(None);
         };
-        Ok(Some(format!("{warning}; renew the certificate with `drigs cluster init`")))
+        Ok(Some(format!("{warning}; renew the certificate with `drigs cluster certificates`")))
     }
 
     /// Starts TLS on an open connection, and verifies that the server is a controller of this cluster.

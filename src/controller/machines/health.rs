@@ -276,7 +276,7 @@ impl Facts<'_> {
 /// Returns the remedy for a machine that does not answer.
 pub fn start_or_forget(name: &str) -> String {
     format!(
-        "start it; only if it is gone for good, run `drigs worker forget {name}`, which gives up its running jobs and unsaved results, and runs jobs twice if it is merely cut off"
+        "start it; only if it is gone for good, run `drigs worker delete {name}`, which gives up its running jobs and unsaved results, and runs jobs twice if it is merely cut off"
     )
 }
 

@@ -398,7 +398,7 @@ impl Managed {
 
 fn name_is_taken(name: &str) -> String {
     format!(
-        "the cluster already has a machine named {name}; choose another --name, or run `drigs worker forget {name}` if that machine is gone"
+        "the cluster already has a machine named {name}; choose another --name, or run `drigs worker delete {name}` if that machine is gone"
     )
 }
 

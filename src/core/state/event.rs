@@ -62,11 +62,11 @@ pub enum Rejection {
     UnknownTask(JobId, u32),
     #[error("no worker {0}; `drigs workers` lists them")]
     UnknownWorker(WorkerId),
-    #[error("no queue `{0}`; `drigs queues` lists them")]
+    #[error("no queue `{0}`; `drigs queue list` lists them")]
     UnknownQueue(QueueName),
     #[error("queue `{0}` is closed to new jobs")]
     QueueClosed(QueueName),
-    #[error("user {user} cannot submit to queue `{queue}`; see `drigs queues -o wide`")]
+    #[error("user {user} cannot submit to queue `{queue}`; see `drigs queue list -o wide`")]
     QueueOfOthers { queue: QueueName, user: UserName },
     #[error("cannot depend on job {0}: no such job")]
     UnknownDependency(JobId),
@@ -100,7 +100,7 @@ pub enum Rejection {
     #[error("job array {0} is at its concurrency limit")]
     AtMaxRunning(JobId),
     #[error(
-        "the worker name `{0}` is already in use; choose another --name, or run `drigs worker forget {0}` if that machine and its jobs are gone"
+        "the worker name `{0}` is already in use; choose another --name, or run `drigs worker delete {0}` if that machine and its jobs are gone"
     )]
     NameTaken(WorkerName),
     #[error("worker {0} is connected; only an unreachable worker can be forgotten")]
@@ -119,7 +119,7 @@ pub enum Rejection {
     GpuClaimed(String),
     #[error("attempt {0} cannot be preempted")]
     NotPreemptible(AttemptId),
-    #[error("no reservation `{0}`; `drigs reservations` lists them")]
+    #[error("no reservation `{0}`; `drigs reservation list` lists them")]
     UnknownBooking(String),
     #[error("the reservation must end in the future and after its start; choose a later end")]
     BookingInThePast,
@@ -131,7 +131,7 @@ pub enum Rejection {
     FilesGone(JobId),
     #[error("no token `{0}`; `drigs token list` lists them")]
     UnknownToken(TokenName),
-    #[error("token `{0}` already exists; choose another --name, or run `drigs token revoke {0}`")]
+    #[error("token `{0}` already exists; choose another --name, or run `drigs token delete {0}`")]
     TokenNameTaken(TokenName),
     #[error("join token `{0}` is invalid, expired or used up; ask an admin for a new one")]
     TokenSpent(TokenName),

@@ -96,11 +96,11 @@ pub enum Conflict {
     )]
     QueueInUse { queue: QueueName, job: JobId },
     #[error(
-        "queue `{queue}` of job {job} was deleted; submit the job to another queue, or create the queue again with `drigs queue-set {queue}`"
+        "queue `{queue}` of job {job} was deleted; submit the job to another queue, or create the queue again with `drigs queue set {queue}`"
     )]
     QueueDeleted { job: JobId, queue: QueueName },
     #[error(
-        "queue `default` cannot be deleted, because jobs that name no queue use it; close it with `drigs queue-set default --close`"
+        "queue `default` cannot be deleted, because jobs that name no queue use it; close it with `drigs queue set default --close`"
     )]
     DefaultQueue,
     #[error(

@@ -95,7 +95,7 @@ impl Installation {
             .as_ref()
             .context("this machine has no controller; run `drigs init --adopt` on one that has")?;
         let ca = env.get("DRIGS_TLS_CA").context(
-            "the cluster does not use TLS; turn that on first, with certificates from `drigs cluster init`",
+            "the cluster does not use TLS; turn that on first, with certificates from `drigs cluster certificates`",
         )?;
         let secret = match env.get("DRIGS_TOKEN_FILE") {
             Some(file) => secret::read_file(Path::new(file))?,
@@ -103,11 +103,12 @@ impl Installation {
                 "the cluster has no secret; give all controllers one in DRIGS_TOKEN_FILE first",
             )?,
         };
-        let path = ca_key.context("add --ca-key with the file ca.key from `drigs cluster init`")?;
+        let path = ca_key
+            .context("add --ca-key with the file ca.key from `drigs cluster certificates`")?;
         let (tls, key) = (Tls::for_client(ca.into())?, read_text(path)?);
         ensure!(
             authority::is_key_of(&key, &tls.ca_certificates()?),
-            "{} is not the key with which `drigs cluster init` made {ca}",
+            "{} is not the key with which `drigs cluster certificates` made {ca}",
             path.display()
         );
         Ok((secret, Issued { certificate: tls.ca_pem()?, key }))

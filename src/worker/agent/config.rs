@@ -357,7 +357,7 @@ fn parse_lifetime(text: &str) -> anyhow::Result<Timestamp> {
 fn parse_join(text: Option<&str>, encrypted: bool) -> anyhow::Result<Vec<String>> {
     let text = text.context(
         "no controllers to join: pass --join HOST:PORT,HOST:PORT or set DRIGS_JOIN \
-         (`drigs workers` lists workers, `drigs worker drain|resume|forget NAME` manages one)",
+         (`drigs workers` lists workers, `drigs worker drain|resume|delete NAME` manages one)",
     )?;
     let names = text.split(',').map(str::trim).filter(|it| !it.is_empty());
     let names = names.map(|name| tls::address(name, encrypted));

@@ -132,7 +132,7 @@ fn worker_without_arguments_names_the_missing_flag() {
     let message = text(&output);
     assert_eq!(output.status.code(), Some(2), "{message}");
     assert_eq!(message.lines().count(), 1, "{message}");
-    for word in ["--join", "DRIGS_JOIN", "drigs workers", "drigs worker drain|resume|forget"] {
+    for word in ["--join", "DRIGS_JOIN", "drigs workers", "drigs worker drain|resume|delete"] {
         assert!(message.contains(word), "`{word}` is missing in: {message}");
     }
     // DRIGS_JOIN alone starts the agent, which then validates its other settings.

@@ -61,7 +61,7 @@ class Lineages(MachinesTest):
             wait_for(
                 status,
                 lambda status=status, other=other: (
-                    f"{other}, has" in status() and "forget" not in status()
+                    f"{other}, has" in status() and "worker delete" not in status()
                 ),
                 interval=1,
             )

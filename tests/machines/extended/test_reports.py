@@ -1,4 +1,4 @@
-"""Mishaps that were reported for other systems. `tests/MACHINE_REPORTS.md` lists the reports."""
+"""Mishaps that were reported for other systems. `tests/reports/machines.md` lists the reports."""
 
 import contextlib
 import json

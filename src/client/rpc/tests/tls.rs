@@ -158,8 +158,7 @@ fn invalid_and_expiring_certificates_cause_warnings() {
         warning.map(|warning| warning.replace(&dir.path().display().to_string(), "DIR"))
     };
     assert_eq!(check("own", 31), None);
-    let soon =
-        "DIR/own.pem expires within 30 days; renew the certificate with `drigs cluster init`";
+    let soon = "DIR/own.pem expires within 30 days; renew the certificate with `drigs cluster certificates`";
     assert_eq!(check("own", 29).as_deref(), Some(soon));
     let refused = |file, days_left, why| {
         let warning = check(file, days_left).unwrap();

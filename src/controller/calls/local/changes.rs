@@ -465,7 +465,7 @@ fn check_overlap(state: &State, name: &str, new: &Reservation) -> Result<(), Api
     let both = both.filter_map(|id| state.workers.get(id)).map(|row| row.name.as_str());
     let shared_workers = both.collect::<Vec<_>>().join(", ");
     let message = format!(
-        "reservation `{other}` already reserves {shared_workers} during the requested time and does not include user {user}; choose another time or run `drigs reserve {other} --cancel`"
+        "reservation `{other}` already reserves {shared_workers} during the requested time and does not include user {user}; choose another time or run `drigs reservation delete {other}`"
     );
     Err(ApiError::new(ErrorKind::Conflict, message))
 }

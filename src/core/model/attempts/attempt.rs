@@ -218,7 +218,7 @@ named_enum! {
         OutOfMemoryGpu = "OUT_OF_MEMORY_GPU",
         VramLimit = "VRAM_LIMIT",
         GpuFault = "GPU_FAULT",
-        /// The worker was unreachable for too long, rebooted, or was removed with `drigs worker forget`.
+        /// The worker was unreachable for too long, rebooted, or was removed with `drigs worker delete`.
         NodeLost = "NODE_LOST",
         Preempted = "PREEMPTED",
         /// The command could not be started, for example because the program or directory does not exist.

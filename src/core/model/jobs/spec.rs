@@ -311,7 +311,7 @@ pub struct Dependency {
 pub enum LostAfter {
     After(Millis),
     /// No limit: the attempt counts as running however long its worker is unreachable. It ends when the worker reports its end or
-    /// an operator runs `drigs worker forget`.
+    /// an operator runs `drigs worker delete`.
     Keep,
 }
 

@@ -121,7 +121,7 @@ impl Active<'_> {
         let action = if attempt.stop.is_some() { "stops" } else { "continues" };
         let name = &worker.name;
         Some(format!(
-            "{id} may still be running on {name} (unreachable for {downtime}). The attempt {action} if the worker reconnects. Otherwise {expiry}. To mark it lost now, run `drigs worker forget {name}`"
+            "{id} may still be running on {name} (unreachable for {downtime}). The attempt {action} if the worker reconnects. Otherwise {expiry}. To mark it lost now, run `drigs worker delete {name}`"
         ))
     }
 

@@ -109,7 +109,7 @@ impl Waiting<'_> {
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
         format!(
             "the cluster was recovered or restored, and the job may already be running on a worker that has not reconnected: \
-             {}{more}. Scheduling resumes when these workers reconnect; if one is gone, run `drigs worker forget NAME`",
+             {}{more}. Scheduling resumes when these workers reconnect; if one is gone, run `drigs worker delete NAME`",
             names.join(", ")
         )
     }

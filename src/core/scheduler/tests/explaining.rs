@@ -351,16 +351,16 @@ fn retries_and_lost_attempts() {
               1 worker (a): resources available
               the start time is unknown: it depends on jobs without a time limit (--time)
               2.0.1 is running on a, started 5m ago
-              2.1.1 may still be running on b (unreachable for 5m20s). The attempt continues if the worker reconnects. Otherwise the attempt will be marked lost in 5m20s (lost_after 10m). To mark it lost now, run `drigs worker forget b`
+              2.1.1 may still be running on b (unreachable for 5m20s). The attempt continues if the worker reconnects. Otherwise the attempt will be marked lost in 5m20s (lost_after 10m). To mark it lost now, run `drigs worker delete b`
             2.1: RECOVERING RECOVERING
-              2.1.1 may still be running on b (unreachable for 5m20s). The attempt continues if the worker reconnects. Otherwise the attempt will be marked lost in 5m20s (lost_after 10m). To mark it lost now, run `drigs worker forget b`
+              2.1.1 may still be running on b (unreachable for 5m20s). The attempt continues if the worker reconnects. Otherwise the attempt will be marked lost in 5m20s (lost_after 10m). To mark it lost now, run `drigs worker delete b`
             2.2: QUEUED PRIORITY, 1 ahead
               the job is waiting because the free resources go to jobs ahead in the queue
               1 worker (b): unreachable for 5m
               1 worker (a): resources available
               the start time is unknown: it depends on jobs without a time limit (--time)
             3: RECOVERING RECOVERING
-              3.0.1 may still be running on b (unreachable for 5m20s). The attempt continues if the worker reconnects. Otherwise the attempt is never marked lost automatically, because lost_after is `keep`. To mark it lost now, run `drigs worker forget b`
+              3.0.1 may still be running on b (unreachable for 5m20s). The attempt continues if the worker reconnects. Otherwise the attempt is never marked lost automatically, because lost_after is `keep`. To mark it lost now, run `drigs worker delete b`
             1 flaky: STARTING
             2 sweep: PRIORITY
             3 keep: RECOVERING

@@ -67,8 +67,8 @@ fn submission_checks_queue_and_dependencies() {
         expect![[r#"
             feature level 7
             job one queue night: NO, queue `night` is closed to new jobs
-            job one queue lab user eve: NO, user eve cannot submit to queue `lab`; see `drigs queues -o wide`
-            job one queue day: NO, no queue `day`; `drigs queues` lists them
+            job one queue lab user eve: NO, user eve cannot submit to queue `lab`; see `drigs queue list -o wide`
+            job one queue day: NO, no queue `day`; `drigs queue list` lists them
             job one after ok 1: NO, cannot depend on job 1: no such job
             job one after any 0: NO, cannot depend on job 0: no such job
         "#]],

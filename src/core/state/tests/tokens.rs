@@ -17,7 +17,7 @@ fn a_token_name_is_reusable_after_expiry() {
         expect![[r#"
             tokens changed
             token ann first for 1h: nothing
-            token ann second: NO, token `ann` already exists; choose another --name, or run `drigs token revoke ann`
+            token ann second: NO, token `ann` already exists; choose another --name, or run `drigs token delete ann`
             tokens changed
             tokens changed
             revoke ann: NO, no token `ann`; `drigs token list` lists them
@@ -49,7 +49,7 @@ fn a_join_token_is_exchanged_for_one_worker_token() {
             tokens changed
             tokens changed
             enrol 1 rack one: nothing
-            enrol 1 rack forged: NO, token `worker-00000000-0000-0000-0000-000000000001` already exists; choose another --name, or run `drigs token revoke worker-00000000-0000-0000-0000-000000000001`
+            enrol 1 rack forged: NO, token `worker-00000000-0000-0000-0000-000000000001` already exists; choose another --name, or run `drigs token delete worker-00000000-0000-0000-0000-000000000001`
             enrol 2 ann two: NO, join token `ann` is invalid, expired or used up; ask an admin for a new one
             enrol 2 nobody two: NO, join token `nobody` is invalid, expired or used up; ask an admin for a new one
             tokens changed

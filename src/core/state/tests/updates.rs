@@ -272,12 +272,12 @@ fn only_an_unused_queue_can_be_deleted() {
         expect![[r#"
             feature level 10
             delete-queue q: NO, queue `q` has unfinished jobs, such as job 1; wait for them, cancel them, or move them with `drigs update --queue`
-            delete-queue default: NO, queue `default` cannot be deleted, because jobs that name no queue use it; close it with `drigs queue-set default --close`
+            delete-queue default: NO, queue `default` cannot be deleted, because jobs that name no queue use it; close it with `drigs queue set default --close`
             job 1 finished: CANCELLED
             queue q changed
-            delete-queue q: NO, no queue `q`; `drigs queues` lists them
-            job k queue q: NO, no queue `q`; `drigs queues` lists them
-            requeue 1: NO, queue `q` of job 1 was deleted; submit the job to another queue, or create the queue again with `drigs queue-set q`
+            delete-queue q: NO, no queue `q`; `drigs queue list` lists them
+            job k queue q: NO, no queue `q`; `drigs queue list` lists them
+            requeue 1: NO, queue `q` of job 1 was deleted; submit the job to another queue, or create the queue again with `drigs queue set q`
             tasks 1.0 are queued again
         "#]],
     );

@@ -117,10 +117,10 @@ fn a_name_stays_reserved_while_attempts_may_run() {
          worker b uuid 2
          show",
         expect![[r#"
-            worker a uuid 2: NO, the worker name `a` is already in use; choose another --name, or run `drigs worker forget a` if that machine and its jobs are gone
+            worker a uuid 2: NO, the worker name `a` is already in use; choose another --name, or run `drigs worker delete a` if that machine and its jobs are gone
             1.0.1 placed
             worker a is unreachable
-            worker a uuid 2: NO, the worker name `a` is already in use; choose another --name, or run `drigs worker forget a` if that machine and its jobs are gone
+            worker a uuid 2: NO, the worker name `a` is already in use; choose another --name, or run `drigs worker delete a` if that machine and its jobs are gone
             1.0.1 ended: NODE_LOST (its worker was out of touch for too long)
             task 1.0 waits again
             job 1 one: RECOVERING
