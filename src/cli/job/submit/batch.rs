@@ -111,8 +111,8 @@ async fn print(args: &SubmitArgs, jobs: &[Job], session: &mut Session<'_>) -> Re
     if args.send.dry_run {
         let is_csv = session.screen.format == Format::Csv;
         let dry_runs = Vec::from_iter(accepted.iter().map(|(job, submitted)| {
-            let upload = job.prepared.upload.as_ref().filter(|_| !is_csv);
-            DryRun::new(&job.request.spec, submitted).with_files(upload.map(|it| &*it.selection))
+            let files = job.prepared.selection().filter(|_| !is_csv);
+            DryRun::new(&job.request.spec, submitted).with_files(files)
         }));
         let text = || Vec::from_iter(dry_runs.iter().map(DryRun::text)).join("\n");
         return session.screen.show(&dry_runs, |_| text());
