@@ -12,7 +12,7 @@ const ONLY_IN: &[(&str, &[&str])] =
 /// Modules and files that must not contain async code.
 const PURE: &[&str] = &[
     "core/",
-    "controller/leadership/reconcile.rs",
+    "controller/leadership/reconcile",
     "controller/workers/lease.rs",
     "controller/workers/readings.rs",
     "controller/workers/failover.rs",

@@ -1,7 +1,8 @@
 //! Which attempts leave an unreachable worker, and when. In every script, job 1 starts on worker `a`, which then dies.
 
 use super::*;
-use drigs_core::model::{JobId, Silence};
+use crate::workers::lease::Lease;
+use drigs_core::model::{JobId, Millis, Silence};
 use drigs_core::scheduler::explain;
 use drigs_core::state::testing::World;
 

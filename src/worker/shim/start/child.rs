@@ -221,7 +221,7 @@ fn oom_score(launch: &Launch) -> i16 {
     }
 }
 
-/// Does the part of the job's [setup](crate::shim::setup) that needs the worker's rights. `keep` are the descriptors that the forked
+/// Does the part of the job's [setup] that needs the worker's rights. `keep` are the descriptors that the forked
 /// child still uses.
 fn begin_setup(
     proof: &SingleThreaded,
