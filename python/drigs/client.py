@@ -367,7 +367,7 @@ class Client:
 
         Fetches `page_size` jobs at a time (default 100), as they are needed. `page` is the older name of `page_size`.
         `since` (`7d`, a day in UTC, or a time) leaves out the jobs that finished earlier.
-        `search` selects the jobs whose name, command or project has each of its words, in any case.
+        `search` selects the jobs whose name, command, project or sweep has each of its words, in any case.
         """
         query: dict[str, str | int | bool | None] = {
             "status": status and str(status),

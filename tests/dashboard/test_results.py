@@ -188,7 +188,7 @@ class Results(JobCase):
         self.open([{"status": "RUNNING", "parameters": {"p": value}} for value in ("1", fake.HOSTILE)])
         self.assertEqual(self.texts(".curves .tasks a"), ["Task 0 p=1 0", f"Task 1 p={fake.HOSTILE} 0"])
         paths = self.page.run("[...document.querySelectorAll('.curves path')].map((it) => it.getAttribute('d'))")
-        self.assertEqual(paths, ["M30.0 30.0h0M656.7 500.0h0L970.0 970.0"] * 2)
+        self.assertEqual(paths, ["M30.0 30.0h0M656.7 500.0h0L970.0 970.0", "M30.0 30.0h0"] * 2)
         self.page.sees(f"Task 1: {fake.HOSTILE}")
         self.assertEqual(self.texts("main img"), [])
         self.assertLessEqual(self.page.run("document.documentElement.scrollWidth"), 360)

@@ -1,6 +1,7 @@
 """A reader of a job can read that job and use it as an input, and can read nothing else and change nothing."""
 
 import json
+from urllib.parse import quote
 
 from project_helpers import ProjectTest, sh
 
@@ -95,6 +96,21 @@ class Grants(ProjectTest):
         self.assertFalse(self.visible(own, self.user("dan")))
         self.assertNotIn("model-", self.cluster.drigs("logs", theirs, check=False).stdout)
         self.assertNotIn("readers", self.cluster.json("inspect", theirs))
+
+    def test_a_search_finds_a_sweeps_values_only_for_its_readers(self):
+        sweep = ["--sweep", "a=" + ",".join(map(str, range(500))), "--sweep", "rate=0.1,0.017"]
+        job = self.cluster.submit("--hold", "--name", "grid", *sweep, "--", "train.py", "{rate}")
+
+        def found(words, token=None):
+            listed = [it["job_id"] for it in self.cluster.json("jobs", "--search", words, token=token)]
+            over_http = self.http("GET", f"/v1/jobs?search={quote(words)}", **({"token": token} if token else {}))[1]
+            self.assertEqual([int(it["job_id"]) for it in over_http], listed)
+            return job in listed
+
+        self.assertEqual([found(it) for it in ("train.py RATE=0.017 a=50", "0.017", "rate=0.2", "a=499")], [True, True, False, False])
+        self.assertEqual([found(it, self.bob) for it in ("grid", "rate=0.017", "rate")], [True, False, False])
+        self.cluster.drigs("grant", job, "bob")
+        self.assertTrue(found("rate=0.017", self.bob))
 
     def test_a_search_pages_through_commands_and_projects(self):
         jobs = [self.cluster.submit("--hold", "--", "train", f"--lr={it % 3}", "<b>\n=1") for it in range(9)]

@@ -30,7 +30,7 @@ pub struct JobsArgs {
     /// Show jobs whose name contains this text
     #[arg(long, value_name = "TEXT")]
     name: Option<String>,
-    /// Show jobs, also finished ones, whose name, command or project has each of these words
+    /// Show jobs, also finished ones, whose name, command, project or sweep has each of these words
     #[arg(long, value_name = "WORDS", allow_hyphen_values = true)]
     search: Option<String>,
     /// Also show the jobs that finished since a duration ago (1h), a time of day (09:00) or a date (2026-01-31)
@@ -69,7 +69,7 @@ pub async fn run(args: JobsArgs, session: &mut Session<'_>) -> Result<(), Failur
     args.watch
         .run(session, async |session| {
             let text = args.search.as_deref();
-            let mut page =
+            let search::Found { mut page, may_miss_sweeps } =
                 search::jobs(session.api, filter.clone(), text, session.consistency).await?;
             // Older controllers ignore `since`.
             page.jobs.retain(|job| job.completed_at.is_none_or(|at| Some(at) >= since));
@@ -78,6 +78,10 @@ pub async fn run(args: JobsArgs, session: &mut Session<'_>) -> Result<(), Failur
                 Some(_) | None => table(&page.jobs, screen),
             })?;
             let is_cut = text.is_some() && page.jobs.len() < filter.limit as usize;
+            session.screen.warn(
+                may_miss_sweeps
+                    .then_some("the values of sweeps were not searched; upgrade all controllers"),
+            );
             note_omissions(&page, is_cut, session);
             if is_filtered { Ok(()) } else { check_all_found(&filter.ids, &page) }
         })
@@ -110,7 +114,7 @@ fn note_omissions(page: &JobPage, is_cut: bool, session: &mut Session<'_>) {
     });
 }
 
-/// Draws the table of a search, which has the fields that were searched.
+/// Draws the table of a search, which has the command and the project.
 fn matches(jobs: &[JobView], screen: &Screen<'_>) -> String {
     Table::new(jobs)
         .column(">ID", |job| job.job_id)

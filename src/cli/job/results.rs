@@ -1,5 +1,7 @@
 //! `drigs results`: prints the parameters and results of the tasks of jobs.
 
+mod best;
+mod columns;
 mod curves;
 
 use std::{cmp::Ordering, collections::BTreeSet};
@@ -7,11 +9,13 @@ use std::{cmp::Ordering, collections::BTreeSet};
 use clap::Args;
 use futures::TryStreamExt as _;
 
+use self::best::{Best, Goal, Mode};
+use self::columns::{Column, FIXED, Key, private_notice};
 use crate::context::pages;
 use crate::job::lookup::JobArg;
 use crate::screen::csv;
 use crate::{Cell, Failure, Format, Screen, Session, Table};
-use drigs_client::api::{MAX_PAGE_SIZE, TargetRef, TaskFilter, TaskView, results::PRIVATE};
+use drigs_client::api::{MAX_PAGE_SIZE, TargetRef, TaskFilter, TaskView, json};
 use drigs_core::model::{Collect as _, Millis, Sort as _, TaskId, counted};
 
 /// Maximum number of tasks, which all must be in memory to be sorted.
@@ -31,6 +35,15 @@ pub struct ResultsArgs {
     /// Sort highest first
     #[arg(short, long, requires = "sort", visible_alias = "desc")]
     reverse: bool,
+    /// Sort by the lowest value of this curve, lowest first, and show that value
+    #[arg(long, value_name = "KEY", conflicts_with_all = ["sort", "reverse", "sort_max", "curves"])]
+    sort_min: Option<String>,
+    /// Sort by the highest value of this curve, highest first, and show that value
+    #[arg(long, value_name = "KEY", conflicts_with_all = ["sort", "reverse", "curves"])]
+    sort_max: Option<String>,
+    /// Show only this parameter or result. Repeat the flag for more
+    #[arg(long, value_name = "KEY", conflicts_with = "curves")]
+    column: Vec<String>,
     /// Print every point of the curves that appended lines form, instead of the last values
     #[arg(long, conflicts_with = "sort")]
     curves: bool,
@@ -43,6 +56,7 @@ const EXAMPLES: &str = "\
 Examples:
   drigs results 12 --sort loss
   drigs results 12 13 --sort accuracy --reverse -o csv
+  drigs results 12 --sort-min val/loss --column lr --column val/loss
   drigs results 12 --curves --key loss -o csv
 
 A task reports results by writing a JSON object to the file $DRIGS_RESULTS_FILE:
@@ -52,12 +66,8 @@ A task reports results by writing a JSON object to the file $DRIGS_RESULTS_FILE:
 A running task shows what it last wrote. Lines that it appends form curves:
   {\"step\": 100, \"loss\": 0.31}";
 
-/// A column of parameters or of results.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Key<'a> {
-    Parameter(&'a str),
-    Result(&'a str),
-}
+/// A task, and its best value if the user asked for one.
+type Row<'a> = (&'a TaskView, Option<&'a Best>);
 
 pub async fn run(args: ResultsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let targets = JobArg::resolve_all(&args.jobs.unwrap_or(vec![JobArg::Last]), session).await?;
@@ -65,34 +75,45 @@ pub async fn run(args: ResultsArgs, session: &mut Session<'_>) -> Result<(), Fai
     if args.curves {
         return curves::run(&ids, args.key, session).await;
     }
-    let keys = Vec::from_iter(tasks.iter().flat_map(Key::all_of).into_set());
-    let mut rows = Vec::from_iter(&tasks);
-    warn(&tasks, &keys, &mut session.screen);
-    if let Some(name) = &args.sort {
-        let key = keys.iter().find(|key| key.header(&keys) == *name).ok_or_else(|| {
-            let known = Vec::from_iter(keys.iter().take(20).map(|it| it.header(&keys))).join(", ");
-            let hint = match keys.is_empty() {
-                true if tasks.iter().any(|it| private_notice(it).is_some()) => PRIVATE,
-                true => "there are none yet",
-                false => "choose one of: ",
-            };
-            Failure::usage(format!(
-                "--sort: no task has a result or parameter `{name}`; {hint}{known}"
-            ))
-        })?;
-        rows.order_by(|a, b| compare(key.value(a), key.value(b), args.reverse));
+    let all = columns::all(&tasks);
+    warn(&tasks, &all, &mut session.screen);
+    let sort = args.sort.map(|it| columns::find(&all, "--sort", &it, &tasks)).transpose()?;
+    let mut shown = Vec::from_iter(all.iter().filter(|_| args.column.is_empty()));
+    for name in &args.column {
+        if !shown.iter().any(|it| it.header == *name) {
+            shown.push(columns::find(&all, "--column", name, &tasks)?);
+        }
     }
-    let screen = &mut session.screen;
-    if keys.len() > MAX_COLUMNS && !matches!(screen.format, Format::Json | Format::Yaml) {
+    let is_structured = matches!(session.screen.format, Format::Json | Format::Yaml);
+    if shown.len() > MAX_COLUMNS && !is_structured {
         return Err(Failure::failed(format!(
-            "the tasks have {} different names of results, and a table has at most {MAX_COLUMNS}; use -o json",
-            keys.len()
+            "the tasks have {} different names of results, and a table has at most {MAX_COLUMNS}; use --column or -o json",
+            shown.len()
         )));
     }
-    match screen.format {
-        Format::Csv => screen.print(&to_csv(&rows, &keys, screen)),
-        _ => screen.show(&rows, |screen| table(&rows, &keys, screen)),
+
+    let goal = args.sort_min.map(|name| Goal { name, mode: Mode::Min });
+    let goal = goal.or(args.sort_max.map(|name| Goal { name, mode: Mode::Max }));
+    let best = match &goal {
+        Some(goal) => goal.fetch(&ids, &tasks, session).await?,
+        None => Vec::new(),
+    };
+    let mut rows = Vec::from_iter(tasks.iter().enumerate().map(|(at, it)| (it, best.get(at))));
+    if let Some(Column { key, .. }) = sort {
+        rows.order_by(|a, b| compare(key.value(a.0), key.value(b.0), args.reverse));
+    } else if let Some(Goal { mode, .. }) = goal {
+        rows.order_by(|a, b| {
+            compare(best_text(a).as_deref(), best_text(b).as_deref(), mode == Mode::Max)
+        });
     }
+
+    let (screen, best) = (&mut session.screen, goal.map(|it| best_header(&it, &all)));
+    if is_structured {
+        let selected = Some(shown.as_slice()).filter(|_| !args.column.is_empty());
+        return screen.report(&Vec::from_iter(rows.iter().map(|it| to_json(it, selected))));
+    }
+    let format = if screen.format == Format::Csv { to_csv } else { table };
+    screen.print(&format(&rows, &shown, best.as_deref(), screen))
 }
 
 /// Returns the tasks of `targets`, each once, and their IDs.
@@ -121,11 +142,7 @@ async fn fetch(
     Ok(tasks.into_iter().unzip())
 }
 
-fn private_notice(task: &TaskView) -> Option<&String> {
-    task.results.as_ref()?.error.as_ref().filter(|it| it.starts_with(PRIVATE))
-}
-
-fn warn(tasks: &[TaskView], keys: &[Key<'_>], screen: &mut Screen<'_>) {
+fn warn(tasks: &[TaskView], columns: &[Column<'_>], screen: &mut Screen<'_>) {
     let private = tasks.iter().filter_map(private_notice).into_set();
     screen.warn(&private);
     let readable = tasks.iter().filter(|it| private_notice(it).is_none());
@@ -135,7 +152,7 @@ fn warn(tasks: &[TaskView], keys: &[Key<'_>], screen: &mut Screen<'_>) {
         screen.note(format!("drigs: warning: task {task}: {error}"));
     }
     match errors.count() {
-        0 if private.is_empty() && !keys.iter().any(|key| matches!(key, Key::Result(_))) => screen.note(
+        0 if private.is_empty() && !columns.iter().any(|it| matches!(it.key, Key::Result(_))) => screen.note(
             "no task has results yet; a task reports them in the file $DRIGS_RESULTS_FILE; see `drigs results -h`",
         ),
         count if count > curves::MAX_WARNINGS => {
@@ -164,61 +181,72 @@ fn duration(task: &TaskView, screen: &Screen<'_>) -> Option<Millis> {
     Some(task.ended_at.unwrap_or_else(|| screen.now()).since(task.started_at?))
 }
 
-fn table(rows: &[&TaskView], keys: &[Key<'_>], screen: &Screen<'_>) -> String {
-    let table = Table::new(rows).column("TASK", |task| task.task_id.as_str());
-    let table = keys.iter().fold(table, |table, key| {
-        let cell = |task: &&TaskView| key.value(task).map(|it| it.replace('\n', "\\n"));
-        table.named_column(&key.header(keys), |task| Cell::optional(cell(task)))
-    });
-    let elapsed = |task: &&TaskView| task.started_at.map(|at| screen.elapsed(at, task.ended_at));
+fn best_text((_, best): &Row<'_>) -> Option<String> {
+    best.and_then(|it| it.value).map(curves::text)
+}
+
+/// Returns a name such as `min(loss)` that no other column has.
+fn best_header(goal: &Goal, columns: &[Column<'_>]) -> String {
+    let mut header = format!("{}({})", goal.mode.as_str(), goal.name);
+    while columns.iter().any(|it| it.header == header) {
+        header.insert_str(0, "best.");
+    }
+    header
+}
+
+/// `best` is the header of the best values.
+fn table(
+    rows: &[Row<'_>],
+    columns: &[&Column<'_>],
+    best: Option<&str>,
+    screen: &Screen<'_>,
+) -> String {
+    let mut table = Table::new(rows).column("TASK", |(task, _)| task.task_id.as_str());
+    if let Some(header) = best {
+        table =
+            table.named_column(&header.replace('\n', "\\n"), |row| Cell::optional(best_text(row)));
+    }
+    for Column { header, key } in columns {
+        let cell =
+            |(task, _): &Row<'_>| Cell::optional(key.value(task).map(|it| it.replace('\n', "\\n")));
+        table = table.named_column(&header.replace('\n', "\\n"), cell);
+    }
+    let elapsed = |task: &TaskView| task.started_at.map(|at| screen.elapsed(at, task.ended_at));
     table
-        .column("STATE", |task| Cell::state(task.status))
-        .column(">TIME", |task| Cell::optional(elapsed(task)))
+        .column("STATE", |(task, _)| Cell::state(task.status))
+        .column(">TIME", |(task, _)| Cell::optional(elapsed(task)))
         .draw(screen)
 }
 
-fn to_csv(rows: &[&TaskView], keys: &[Key<'_>], screen: &Screen<'_>) -> String {
-    let names = keys.iter().map(|key| key.header(keys));
-    let header =
-        ["task_id".into()].into_iter().chain(names).chain(FIXED[1..].iter().map(|it| (*it).into()));
-    let lines = rows.iter().map(|task| {
-        let values = keys.iter().map(|key| key.value(task).unwrap_or_default().to_owned());
+/// The best values come last, so that the other columns keep their positions.
+fn to_csv(
+    rows: &[Row<'_>],
+    columns: &[&Column<'_>],
+    best: Option<&str>,
+    screen: &Screen<'_>,
+) -> String {
+    let [id, end @ ..] = FIXED;
+    let names = columns.iter().map(|it| it.header.as_str());
+    let header = [id].into_iter().chain(names).chain(end).chain(best).map(String::from);
+    let lines = rows.iter().map(|row @ (task, _)| {
+        let values = columns.iter().map(|it| it.key.value(task).unwrap_or_default().to_owned());
         let seconds = duration(task, screen).map(|it| (it.0 as f64 / 1000.0).to_string());
         let end = [task.status.to_string(), seconds.unwrap_or_default()];
-        [task.task_id.clone()].into_iter().chain(values).chain(end).collect()
+        let best = best.map(|_| best_text(row).unwrap_or_default());
+        [task.task_id.clone()].into_iter().chain(values).chain(end).chain(best).collect()
     });
     csv::from_rows(screen.header.then(|| header.collect()).into_iter().chain(lines))
 }
 
-/// The names of the other columns in CSV.
-const FIXED: [&str; 3] = ["task_id", "status", "seconds"];
-
-impl<'a> Key<'a> {
-    fn all_of(task: &'a TaskView) -> impl Iterator<Item = Key<'a>> {
-        let results = task.results.iter().flat_map(|it| it.values.keys());
-        task.parameters.keys().map(|it| Key::Parameter(it)).chain(results.map(|it| Key::Result(it)))
+fn to_json((task, best): &Row<'_>, selected: Option<&[&Column<'_>]>) -> serde_json::Value {
+    let mut value = match selected {
+        Some(columns) => json::to_value(&columns::select(task, columns)),
+        None => json::to_value(task),
+    };
+    if let Some(best) = best {
+        value["best"] = json::to_value(best);
     }
-
-    /// Returns the column's name, with a prefix if another column has the same. `all` is sorted.
-    fn header(self, all: &[Key<'_>]) -> String {
-        match self {
-            Key::Result(name)
-                if FIXED.contains(&name) || all.binary_search(&Key::Parameter(name)).is_ok() =>
-            {
-                format!("results.{name}")
-            }
-            Key::Parameter(name) if FIXED.contains(&name) => format!("parameters.{name}"),
-            Key::Parameter(name) | Key::Result(name) => name.to_owned(),
-        }
-    }
-
-    fn value(self, task: &TaskView) -> Option<&str> {
-        let value = match self {
-            Key::Parameter(name) => task.parameters.get(name),
-            Key::Result(name) => task.results.as_ref()?.values.get(name),
-        };
-        value.map(String::as_str)
-    }
+    value
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ use drigs_client::api::{
     offline::{
         BackupView, LostMember, Offline, RecoveredView, RestoreRequest, RestoredView, SurvivorView,
     },
+    results::{CurveFilter, TaskCurves},
 };
 use drigs_client::doctor::{Check, Doctor, Scope};
 use drigs_core::model::{
@@ -44,6 +45,8 @@ pub struct Fake {
     pub task_states: Arc<Mutex<VecDeque<TaskView>>>,
     /// Whether the controller is still waiting for its peers to bootstrap the cluster.
     pub is_forming: bool,
+    /// If there are any, the tasks of every job, with their curves.
+    pub sweep: Vec<(TaskView, TaskCurves)>,
 }
 
 impl Fake {
@@ -150,6 +153,7 @@ pub fn jobs() -> Vec<JobView> {
         asleep: false,
         command: None,
         project: None,
+        sweep_values: None,
         readers: Vec::new(),
     };
     let ended = |reason: &str, exit_code, signal| EndingView {
@@ -320,12 +324,18 @@ impl Api for Fake {
                 ..task(GANG, TaskState::Running)
             }],
             Some(index) if index < 100 => vec![next.unwrap_or_else(|| task(index, status))],
-            _ => Vec::new(),
+            Some(_) => Vec::new(),
+            None => self.sweep.iter().map(|(task, _)| task.clone()).collect(),
         };
         self.answer(
             format!("tasks {} {:?}", filter.job, filter.index),
             TaskPage { tasks, next: None },
         )
+    }
+
+    fn curves(&self, filter: CurveFilter) -> Answer<Vec<TaskCurves>> {
+        let found = filter.tasks.iter().map(|it| self.sweep[*it as usize].1.clone());
+        self.answer(format!("curves {:?}", filter.tasks), found.collect())
     }
 
     fn explain(&self, target: TargetRef, _: Consistency) -> Answer<Explanation> {

@@ -4,6 +4,7 @@ mod fake;
 mod fleet;
 mod help;
 mod history;
+mod results;
 mod top;
 
 use std::sync::{Arc, Mutex};

@@ -57,6 +57,11 @@ pub struct JobView {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub readers: Vec<UserName>,
+    /// A line `NAME=VALUE` for each value of the job's sweep, up to [`JobView::MAX_SWEEP_BYTES`]. `None` if the job is private, or
+    /// the leader is too old to report it.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub sweep_values: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,9 +77,11 @@ pub struct TaskCountsView {
 }
 
 impl JobView {
-    /// With this, the largest page of jobs fits in one message.
+    /// With this and [`Self::MAX_SWEEP_BYTES`], the largest page of jobs fits in one message.
     #[doc(hidden)]
     pub const MAX_COMMAND_BYTES: usize = 512;
+    #[doc(hidden)]
+    pub const MAX_SWEEP_BYTES: usize = 512;
 
     /// Whether `user` is the job's owner or one of its [`Readers`].
     #[doc(hidden)]

@@ -214,6 +214,7 @@ pub fn job() -> JobView {
         asleep: false,
         command: None,
         project: None,
+        sweep_values: None,
         readers: Vec::new(),
     }
 }

@@ -113,7 +113,7 @@ fn redact_task(task: &mut TaskView) {
 fn redact_summary(job: &mut JobView) {
     redact_outcome(&mut job.ended);
     job.warnings.clear();
-    (job.command, job.project, job.readers) = (None, None, Vec::new());
+    (job.command, job.project, job.sweep_values, job.readers) = (None, None, None, Vec::new());
 }
 
 fn redact_outcome(outcome: &mut Option<EndingView>) {

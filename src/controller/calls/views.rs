@@ -15,7 +15,7 @@ use drigs_client::api::{
 };
 use drigs_core::model::{
     Attempt, Bytes, Collect as _, Deadline, Ending, Gpu, GpuHealth, GpuUsage, Job, JobId, JobSpec,
-    Link, Millis, Mode, Task, TaskId, TaskState, TaskStatus, Timestamp, Token, TokenName,
+    Link, Millis, Mode, Sweep, Task, TaskId, TaskState, TaskStatus, Timestamp, Token, TokenName,
     VramGuard, Worker, WorkerId,
     submit_context::{SUBMIT_DIR, display_command},
 };
@@ -117,7 +117,26 @@ fn job_row(id: JobId, job: &Job, counts: TaskCounts) -> JobView {
         command: Some(command(spec)),
         project: spec.env.get(SUBMIT_DIR).and_then(|it| project(it)),
         readers: Vec::new(),
+        sweep_values: Some(spec.sweep.as_deref().map(sweep_values).unwrap_or_default()),
     }
+}
+
+/// Returns [`JobView::sweep_values`]. The parameters take turns, so that one with many values does not displace the others.
+fn sweep_values(sweep: &Sweep) -> String {
+    let mut text = String::new();
+    let longest = sweep.0.values().map(Vec::len).max().unwrap_or(0);
+    // A line has at least three bytes, so no later value fits.
+    for at in 0..longest.min(JobView::MAX_SWEEP_BYTES / 3) {
+        for (name, value) in sweep.0.iter().filter_map(|(name, all)| Some((name, all.get(at)?))) {
+            let line = [name, "=", value, "\n"];
+            if text.len() + line.iter().map(|it| it.len()).sum::<usize>()
+                <= JobView::MAX_SWEEP_BYTES
+            {
+                text.extend(line);
+            }
+        }
+    }
+    text
 }
 
 /// Returns the start of the job's command, on one line.

@@ -37,8 +37,8 @@ pub(super) struct ListQuery {
     queue: Option<String>,
     /// Return only jobs whose name contains this text.
     name: Option<String>,
-    /// Return only jobs whose name, command or project has each of these words, in any case. One request searches about 100,000
-    /// jobs, so a page that has a next one can be short or empty.
+    /// Return only jobs whose name, command, project or sweep has each of these words, in any case. One request searches about
+    /// 100,000 jobs, so a page that has a next one can be short or empty.
     search: Option<String>,
     /// Omit the jobs that finished before this time: a duration ago (`7d`), a date or a time.
     since: Option<String>,
@@ -88,7 +88,7 @@ pub(super) async fn list(
         since: since.filter(|_| !query.active),
     };
     let page =
-        search::jobs(&*api, filter, query.search.as_deref(), Consistency::Linearizable).await?;
+        search::jobs(&*api, filter, query.search.as_deref(), Consistency::Linearizable).await?.page;
     let jobs = match query.spec.unwrap_or(true) {
         true => with_details(&api, page.jobs).await?,
         false => page.jobs.into_iter().map(Job::from).collect(),

@@ -19,9 +19,7 @@ pub async fn run(
     session: &mut Session<'_>,
 ) -> Result<(), Failure> {
     let (mut found, mut points) = (Vec::new(), 0);
-    for batch in tasks.chunk_by(|a, b| a.job == b.job).flat_map(|it| it.chunks(MAX_TASKS)) {
-        let tasks = batch.iter().map(|it| it.index).collect();
-        let filter = CurveFilter { job: batch[0].job, tasks, key: key.clone() };
+    for filter in batches(tasks, key.as_deref()) {
         for mut task in session.api.curves(filter).await? {
             task.curves.retain(|it| !it.steps.is_empty());
             points += task.curves.iter().map(|it| it.steps.len()).sum::<usize>();
@@ -55,6 +53,16 @@ pub async fn run(
         ]
     });
     screen.print(&csv::from_rows(header.into_iter().chain(lines)))
+}
+
+/// Returns the requests for the curves of `tasks`, in their order.
+pub fn batches(tasks: &[TaskId], key: Option<&str>) -> Vec<CurveFilter> {
+    let batches = tasks.chunk_by(|a, b| a.job == b.job).flat_map(|it| it.chunks(MAX_TASKS));
+    Vec::from_iter(batches.map(|batch| CurveFilter {
+        job: batch[0].job,
+        tasks: batch.iter().map(|it| it.index).collect(),
+        key: key.map(str::to_owned),
+    }))
 }
 
 fn warn(tasks: &[TaskCurves], key: Option<&str>, screen: &mut Screen<'_>) {
@@ -91,6 +99,6 @@ fn table(rows: &[Row<'_>], screen: &Screen<'_>) -> String {
 }
 
 /// Returns the shortest text that reads back as `number`.
-fn text(number: f64) -> String {
+pub fn text(number: f64) -> String {
     format!("{number:?}").trim_end_matches(".0").to_owned()
 }

@@ -85,8 +85,9 @@ function update(present, fresh) {
   updateAttributes(present, fresh);
   updateHandlers(present, fresh);
   patch(present, [...fresh.childNodes]);
-  // Nobody's typing is overwritten.
-  if (fresh.wanted !== undefined && present !== document.activeElement) present.value = fresh.wanted;
+  // Nobody's typing is overwritten, unless the page asks for another value than before, as after Back.
+  if (fresh.wanted !== undefined && (present !== document.activeElement || fresh.wanted !== present.wanted)) present.value = fresh.wanted;
+  present.wanted = fresh.wanted;
 }
 
 function updateAttributes(present, fresh) {

@@ -10,6 +10,16 @@ export function place(path, query = {}) {
   return `#/${path}${search && `?${search}`}`;
 }
 
+/**
+ * Goes to this page with a changed query. `change` gets the current one, which may be newer than what is drawn.
+ * @param {(query: Record<string, string | undefined>) => Record<string, string | number | null | undefined>} change
+ */
+export function changeQuery(change) {
+  const [path, search] = location.hash.replace(/^#\/?/, "").split("?");
+  const query = Object.fromEntries(new URLSearchParams(search));
+  location.hash = place(path, { ...query, ...change(query) });
+}
+
 /** A state in words, with a mark of its own shape, so that it does not depend on colours. */
 export function badge(state) {
   return h(`span.badge.${state.toLowerCase()}`, {}, words(state));

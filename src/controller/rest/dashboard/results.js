@@ -1,17 +1,19 @@
 // The table and plot of tasks with their parameters and results, for one job or several.
 
 import { getOptional, getPage } from "./api.js";
-import { curvesFigure, readCurves } from "./curves.js";
+import { readByKey, readCurves } from "./curve_data.js";
+import { curvesFigure, hiddenTasks } from "./curves.js";
 import { h } from "./dom.js";
 import { ago, capital, count, many, moment, now, shortDuration, words } from "./format.js";
-import { badge, empty, howItEnded, isOver, place, queryField, rowLink, section } from "./parts.js";
-import { MAX_TICKS, bestFirst, isCounter, isFiniteNumber, numericScale, rounded } from "./scale.js";
+import { badge, changeQuery, empty, howItEnded, isOver, place, queryField, rowLink, section } from "./parts.js";
+import { MAX_TICKS, bestFirst, extent, isCounter, isFiniteNumber, numericScale, rounded } from "./scale.js";
 
 /** @typedef {{ job_id: string, name: string, status: string, is_array: boolean, submitted_at: string, completed_at: string | null, tasks: Record<string, number> }} Job */
 /** @typedef {{ reason: string, exit_code: number | string | null, signal: number | string | null, message: string | null }} Ending */
 /** @typedef {{ task_id: string, index: number, status: string, attempt: number, worker_names: string[], placed_at: string | null, started_at: string | null, ended_at: string | null, ended: Ending | null, parameters?: Record<string, string>, results?: Record<string, string>, results_error?: string | null }} Task */
 /** @typedef {Task & { label: string, href: string, isChosen?: boolean }} Row */
-/** @typedef {import("./curves.js").Curves} Curves */
+/** @typedef {Column & { warnings: string[] }} Best The column of the lowest or highest values of a curve. */
+/** @typedef {import("./curve_data.js").Curves & { best?: Best }} Curves */
 /** @typedef {import("./scale.js").Scale} Scale */
 /** @typedef {{ items: Task[], next: string | null }} Page */
 /** @typedef {Record<string, string | undefined>} Query */
@@ -27,6 +29,10 @@ import { MAX_TICKS, bestFirst, isCounter, isFiniteNumber, numericScale, rounded 
 const MAX_TASKS = 1000;
 /** Maximum number of columns of parameters and results. */
 const MAX_COLUMNS = 100;
+/** Maximum number of columns from which the user chooses. */
+const MAX_CHOICES = 500;
+/** Maximum number of tasks that are sorted by a curve, since that reads the curve of each. */
+const MAX_RANKED_TASKS = 200;
 const MAX_JOBS = 20;
 const MAX_UNCACHED_TASKS = 50;
 const PAGE_ROWS = 25;
@@ -55,26 +61,34 @@ const { JOB, TASK, STATE, DURATION, WORKER, STARTED } = {
  */
 const cache = new Map();
 
-/** The view `#/results?jobs=1,2`. */
+/** The view `#/results?jobs=1,2.0`. */
 export const comparison = {
   title: () => "Compare results",
   /** @type {(visit: { query: Query }, signal: AbortSignal) => Promise<unknown>} */
   async read({ query }, signal) {
     const jobs = await Promise.all(jobIds(query).slice(0, MAX_JOBS).map(async (id) => {
-      const job = /^\d+$/.test(id) && await getOptional(`v1/jobs/${id}`, signal);
-      return { id, job, ...(job ? await readTasks(job, {}, signal) : { items: [] }) };
+      const [, number, index] = id.match(/^(\d+)(?:\.(\d+))?$/) ?? [];
+      const job = number && await getOptional(`v1/jobs/${number}`, signal);
+      if (index === undefined) return { id, job, ...(job ? await readTasks(job, {}, signal) : { items: [] }) };
+      const items = (job && await getOptional(`v1/jobs/${id}/tasks`, signal)) ?? [];
+      return { id, index, job: items.length > 0 && job, items };
     }));
-    return { jobs, curves: await readShownCurves(jobs.flatMap(({ items }) => items), query, signal) };
+    // A task can be named both by itself and by its job.
+    const tasks = [...new Map(jobs.flatMap(({ items }) => items).map((task) => [task.task_id, task])).values()];
+    return { jobs, tasks, curves: await readShownCurves(tasks, query, signal) };
   },
-  /** @type {(data: { jobs: (Page & { id: string, job?: Job })[], curves: Curves }, visit: { query: Query }) => unknown[]} */
-  draw({ jobs, curves }, { query }) {
-    const rows = jobs.flatMap(({ id, items }) => items.map((task) => ({ ...task, label: task.task_id, href: place(`jobs/${id}`, { task: task.index }) })));
+  /** @type {(data: { jobs: (Page & { id: string, index?: string, job?: Job })[], tasks: Task[], curves: Curves }, visit: { query: Query }) => unknown[]} */
+  draw({ jobs, tasks, curves }, { query }) {
+    const rows = tasks.map((task) => ({ ...task, label: task.task_id, href: place(`jobs/${JOB.value(task)}`, { task: task.index }) }));
     return [
-      h("div.head", {}, h("h1", {}, "Compare results"), queryField("results", query, "jobs", "Job IDs")),
-      h("div.choices.path", {}, jobs.map(({ id, job, next }) =>
-        (job ? h("a", { href: place(`jobs/${id}`) }, `Job ${id}: ${job.name}`, next && ` (first ${count(MAX_TASKS)} tasks)`) : h("span.bad", {}, `Job ${id} is not available.`)))),
-      jobIds(query).length > MAX_JOBS && empty(`Only the first ${MAX_JOBS} jobs are compared.`),
-      rows.length > 0 ? results(rows, curves, [JOB, TASK], query, (change) => place("results", { ...query, ...change })) : empty("Enter job IDs, such as 12, 14, or select jobs in ", h("a", { href: place("jobs", { tab: "all" }) }, "the list"), "."),
+      h("div.head", {}, h("h1", {}, "Compare results"), queryField("results", query, "jobs", "Job or task IDs")),
+      h("div.choices.path", {}, jobs.map(({ id, index, job, next }) => {
+        const name = `${index === undefined ? "Job" : "Task"} ${id}`;
+        if (!job) return h("span.bad", {}, `${name} is not available.`);
+        return h("a", { href: place(`jobs/${job.job_id}`, { task: index }) }, `${name}: ${job.name}`, next && ` (first ${count(MAX_TASKS)} tasks)`);
+      })),
+      jobIds(query).length > MAX_JOBS && empty(`Only the first ${MAX_JOBS} IDs are compared.`),
+      rows.length > 0 ? results(rows, curves, [JOB, TASK], query, (change) => place("results", { ...query, ...change })) : empty("Enter job or task IDs, such as 12, 14.3, or select jobs in ", h("a", { href: place("jobs", { tab: "all" }) }, "the list"), "."),
     ];
   },
 };
@@ -96,11 +110,12 @@ export async function readTasks(job, { state: status, tasks: cursor }, signal) {
 }
 
 /**
- * Reads the curves of the tasks on the table's current page.
+ * Reads the curves of the tasks on the table's current page, and the best values by which the table is sorted.
  * @type {(tasks: Task[], query: Query, signal: AbortSignal) => Promise<Curves>}
  */
-export function readShownCurves(tasks, query, signal) {
-  return readCurves(pageOf(tasks, query).rows.filter((task) => !isPrivate(task)), query.curve, signal);
+export async function readShownCurves(tasks, query, signal) {
+  const best = await readBest(tasks, query, signal);
+  return { best, ...await readCurves(pageOf(tasks, query, best).rows.filter((task) => !isPrivate(task)), query, signal) };
 }
 
 /**
@@ -108,7 +123,7 @@ export function readShownCurves(tasks, query, signal) {
  * @type {(job: Job, page: Page, curves: Curves, chosen: Task | undefined, query: Query) => Element | null}
  */
 export function tasksSection(job, { items, next }, curves, chosen, query) {
-  if (!job.is_array && curves.name === undefined && !items.some((task) => task.results_error || Object.keys({ ...task.parameters, ...task.results }).length > 0)) return null;
+  if (!job.is_array && curves.metrics.length === 0 && !items.some((task) => task.results_error || Object.keys({ ...task.parameters, ...task.results }).length > 0)) return null;
   /** @type {Link} */
   const link = (change) => place(`jobs/${job.job_id}`, { ...query, ...change });
   /** @type {(state: string, text: string) => Element} */
@@ -135,17 +150,94 @@ function results(tasks, curves, xs, query, link) {
   for (const column of values) {
     if (parameters.some(({ name }) => name === column.name)) column.name = column.id;
   }
-  const shown = named.slice(0, MAX_COLUMNS);
+  const [chosen, hidden] = [chosenColumns(query), hiddenTasks(query)];
+  const picked = named.filter(({ id }) => chosen.has(id));
+  const shown = (picked.length > 0 ? picked : named).slice(0, MAX_COLUMNS);
+  const plotted = tasks.filter((task) => !hidden.has(task.task_id));
+  const page = pageOf(tasks, query, curves.best);
   return h("div.results", { key: "results" },
-    named.length > MAX_COLUMNS && h("p.quiet", {}, `This section covers the first ${MAX_COLUMNS} of ${count(named.length)} parameters and results. For all of them, use `, h("code", {}, "drigs results -o json")),
+    named.length > MAX_COLUMNS && (picked.length === 0 || picked.length > MAX_COLUMNS) && h("p.quiet", {}, `This section covers the first ${MAX_COLUMNS} of ${count(named.length)} parameters and results. For all of them, use `, h("code", {}, "drigs results -o json")),
     [...new Set(tasks.filter(isPrivate).map((task) => task.results_error))].map((notice) => h("p.quiet", {}, capital(notice))),
     rejected.length > 0 && h("div.explanation.failed", {},
       h("p.lead", {}, `${many(rejected.length, "results file")} not fully read`),
       [...new Set(rejected.map((task) => task.results_error))].map((error) =>
         h("p", {}, error, h("span.under", {}, `Task ${rejected.filter((task) => task.results_error === error).map((task) => task.label).join(", ")}`)))),
-    curvesFigure(pageOf(tasks, query).rows, curves, link, tasks.length > PAGE_ROWS),
-    tasks.length > 1 && named.length > 0 && figure(tasks, [...parameters.slice(0, MAX_COLUMNS), ...xs], [...shown.slice(parameters.length), DURATION], query, link),
-    sortedTable(tasks, [TASK, STATE, ...shown, DURATION, WORKER, STARTED], query, link));
+    curvesFigure(page.rows, curves, query, tasks.length > PAGE_ROWS),
+    plotted.length < tasks.length && h("p.under", { key: "hidden" },
+      `The plots leave out ${many(tasks.length - plotted.length, "hidden task")}. `, h("a.unhide", { href: link({ hide: null }) }, "Show all")),
+    tasks.length > 1 && named.length > 0 && figure(plotted, [...parameters.slice(0, MAX_COLUMNS), ...xs], [...values.slice(0, MAX_COLUMNS), DURATION], query, link),
+    tasks.length > 1 && bestLinks(tasks, curves, query, link),
+    named.length > 1 && columnChooser(named, picked),
+    sortedTable(tasks, page, [TASK, STATE, curves.best ?? [], shown, DURATION, WORKER, STARTED].flat(), query, link));
+}
+
+/**
+ * If the query sorts by `min.NAME` or `max.NAME`, returns that column. `src/cli/job/results/best.rs` has the same rules.
+ * @type {(tasks: Task[], query: Query, signal: AbortSignal) => Promise<Best | undefined>}
+ */
+async function readBest(tasks, query, signal) {
+  const [id, mode, name] = query.sort?.match(/^(min|max)\.(.+)$/s) ?? [];
+  if (!id || tasks.length > MAX_RANKED_TASKS) return undefined;
+  const found = await readByKey(tasks.filter((task) => !isPrivate(task)), name, signal);
+  const rows = tasks.map((task) => {
+    const { curves = [], error } = found.get(task.task_id) ?? {};
+    const points = curves.filter((it) => it.name === name).flatMap((it) => it.values);
+    const last = String(task.results?.[name]);
+    const isLast = points.length === 0 && !error && isFiniteNumber(last);
+    const value = extent(isLast ? [Number(last)] : points.filter((it) => it !== null))[mode === "min" ? 0 : 1];
+    const warning = error ? `The rank may be wrong: ${error}` : isLast && "Without this curve, the last value counts";
+    return { task: task.task_id, text: Number.isFinite(value) ? String(value) : undefined, warning };
+  });
+  const warnings = [...Map.groupBy(rows, (it) => it.warning)].filter(([text]) => text).map(([text, own]) => `${text} (task ${own.map((it) => it.task).join(", ")}).`);
+  const texts = new Map(rows.map(({ task, text }) => [task, text]));
+  return { id, name: `${mode}(${name})`, value: (task) => texts.get(task.task_id), warnings };
+}
+
+/**
+ * Draws the links that sort the table by the best values of the plotted curves.
+ * @type {(tasks: Task[], curves: Curves, query: Query, link: Link) => Element | false}
+ */
+function bestLinks(tasks, { metrics, best }, query, link) {
+  if (metrics.length === 0 && !best) return false;
+  if (tasks.length > MAX_RANKED_TASKS) {
+    return h("p.under", { key: "best" }, `To sort more than ${MAX_RANKED_TASKS} tasks by a curve's best value, use `, h("code", {}, "drigs results --sort-min"), " or ", h("code", {}, "--sort-max"), ".");
+  }
+  /** @type {(sort: string, order: string | null, text: string) => Element} */
+  const choice = (sort, order, text) => h("a", { href: link({ curve: metrics[0].name, sort, order, row: null }), "aria-current": query.sort === sort && "true" }, text);
+  return h("div.best", { key: "best" },
+    metrics.map(({ name }) => h("p", {}, "Sort by the ", choice(`min.${name}`, null, "lowest"), " or ", choice(`max.${name}`, "desc", "highest"), ` value of ${name}`)),
+    best?.warnings.map((text) => h("p.warning", {}, h("strong", {}, "Warning: "), text)));
+}
+
+/**
+ * Returns the IDs of the columns that the user chose. The query has them as a JSON array, since a name can have any character.
+ * @type {(query: Query) => Set<string>}
+ */
+function chosenColumns(query) {
+  try {
+    return new Set(JSON.parse(query.columns ?? "[]"));
+  } catch {
+    // The address was cut off or edited. The table says that it has all columns.
+    return new Set();
+  }
+}
+
+/** @type {(named: Column[], picked: Column[]) => Element} */
+function columnChooser(named, picked) {
+  /** @type {(id: string) => void} */
+  const toggle = (id) => changeQuery((query) => {
+    const ids = chosenColumns(query);
+    if (!ids.delete(id)) ids.add(id);
+    return { columns: ids.size > 0 ? JSON.stringify([...ids]) : null };
+  });
+  /** @type {(key: string, text: string, isPressed: boolean, onclick: () => void) => Element} */
+  const button = (key, text, isPressed, onclick) => h("button.small", { key, type: "button", "aria-pressed": String(isPressed), onclick }, text);
+  return h("details.columns", { key: "columns" },
+    h("summary", {}, `Columns: ${picked.length > 0 ? `${count(picked.length)} of ${count(named.length)}` : "all"}`),
+    h("div.periods", {},
+      button("all", "All", picked.length === 0, () => changeQuery(() => ({ columns: null }))),
+      named.slice(0, MAX_CHOICES).map((column) => button(column.id, column.name, picked.includes(column), () => toggle(column.id))),
+      named.length > MAX_CHOICES && h("span.quiet", {}, `These are the first ${MAX_CHOICES}.`)));
 }
 
 /** `PRIVATE` in `src/client/api/results.rs` defines the text. */
@@ -171,10 +263,10 @@ function columnsOf(tasks, field) {
 
 /**
  * Sorts the tasks, and returns the query's page of them.
- * @type {<T extends Task>(tasks: T[], query: Query) => { key: Column, isReversed: boolean, start: number, end: number, rows: T[] }}
+ * @type {<T extends Task>(tasks: T[], query: Query, best: Best | undefined) => { key: Column, isReversed: boolean, start: number, end: number, rows: T[] }}
  */
-function pageOf(tasks, query) {
-  const columns = [STATE, DURATION, WORKER, STARTED, ...columnsOf(tasks, "parameters"), ...columnsOf(tasks, "results")];
+function pageOf(tasks, query, best) {
+  const columns = [STATE, DURATION, WORKER, STARTED, ...(best ? [best] : []), ...columnsOf(tasks, "parameters"), ...columnsOf(tasks, "results")];
   const key = columns.find(({ id }) => id === query.sort) ?? TASK;
   const isReversed = query.order === "desc";
   const sorted = tasks.map((task, at) => ({ task, text: key === TASK ? String(at) : key.value(task) })).sort((a, b) => compare(a.text, b.text, isReversed));
@@ -187,15 +279,15 @@ function pageOf(tasks, query) {
 /**
  * Draws one page of the sorted tasks.
  * @param {Row[]} tasks
+ * @param {ReturnType<typeof pageOf<Row>>} page
  * @param {Column[]} columns
  * @param {Query} query
  * @param {Link} link
  */
-function sortedTable(tasks, columns, query, link) {
-  const { key, isReversed, start, end, rows } = pageOf(tasks, query);
+function sortedTable(tasks, { key, isReversed, start, end, rows }, columns, query, link) {
   const texts = columns.map((column) => rows.map(column.value));
   // Parameters stay as they were typed.
-  const short = texts.map((values, at) => (columns[at].id.startsWith("results.") ? rounded(values) : values));
+  const short = texts.map((values, at) => (/^(results|min|max)\./.test(columns[at].id) ? rounded(values) : values));
   /** @type {(column: Column) => Element} */
   const header = (column) => h("th", { key: column.id, scope: "col", "aria-sort": column.id === key.id && (isReversed ? "descending" : "ascending") },
     h("a", { href: link({ sort: column.id, order: column.id === key.id && !isReversed ? "desc" : null, row: null }) }, column.name));

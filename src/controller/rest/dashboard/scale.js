@@ -21,6 +21,9 @@ export function bestFirst(items) {
   return [...items].sort((a, b) => rank(a) - rank(b));
 }
 
+/** Returns the lowest and the highest of some numbers, which may be too many for `Math.min`. */
+export const extent = (/** @type {number[]} */ all) => [all.reduce((a, b) => Math.min(a, b), Infinity), all.reduce((a, b) => Math.max(a, b), -Infinity)];
+
 /**
  * Returns a scale for finite numbers. If allowed, it is logarithmic if they are positive and span two decades or more.
  * @param {(string | number)[]} texts
@@ -28,7 +31,7 @@ export function bestFirst(items) {
  */
 export function numericScale(texts, mayBeLogarithmic = true) {
   const numbers = texts.map(Number);
-  const [min, max] = [Math.min(...numbers), Math.max(...numbers)];
+  const [min, max] = extent(numbers);
   // The margin allows for rounding: 1e-3 / 1e-5 is less than 100.
   const isLogarithmic = mayBeLogarithmic && min > 0 && max / min > 99.999;
   const transform = isLogarithmic ? Math.log10 : Number;
