@@ -137,10 +137,10 @@ class Disks(MachinesTest):
         bob = self.bob
         for size in ("60M", "5M"):
             refusal = bob.run("sh", "-c", f"while head -c {size} /dev/urandom >data && drigs dataset create data data; do :; done").stderr
-        # Without the limit, all tasks could start before the first upload is refused.
-        sweep = bob.submit("-G", 1, "--array", "0-6%2", *WITH_RESULTS, "--", "sh", "-c", "head -c 7M /dev/urandom >out")
+        # Without the limit, all tasks could start before the first upload is refused. All later uploads fit in the 60M that are deleted.
+        sweep = bob.submit("-G", 1, "--array", "0-6%2", *WITH_RESULTS, "--", "sh", "-c", "head -c 6M /dev/urandom >out")
         wait_for("the sweep to wait", lambda: "no room for its results" in bob.drigs("explain", sweep).stdout, interval=1)
         self.assertIn("bob stores the most", self.a.wait_for_problem("store", None)["cause"])
-        self.ann.wait_for_state(self.ann.submit(*WITH_RESULTS, "--", "sh", "-c", "head -c 20M /dev/urandom >out"), "COMPLETED")
+        self.ann.wait_for_state(self.ann.submit(*WITH_RESULTS, "--", "sh", "-c", "head -c 10M /dev/urandom >out"), "COMPLETED")
         bob.run("sh", "-c", re.search("`(drigs dataset delete .*?)`", refusal)[1])
         bob.wait_for_state(sweep, "COMPLETED")
