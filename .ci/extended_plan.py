@@ -29,6 +29,7 @@ PACKAGES = {
     "remote/test_preempted_training": "accelerate lightning transformers uv",
     "remote/test_real_launchers": "accelerate lightning",
     "remote/test_serving": "openai torch tornado transformers websockets",
+    "remote/test_tensorboard": "accelerate keras lightning pillow tensorboard tensorflow-cpu transformers",
     "remote/test_trackers": "optuna tensorboard wandb",
     "remote/test_two_node_libraries": "accelerate lightning transformers",
     "remote/test_wandb": "wandb",

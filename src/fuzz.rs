@@ -43,6 +43,10 @@ pub fn tree(input: &[u8]) {
     drigs_client::blob::fuzz::tree(input);
 }
 
+pub fn training_log(input: &[u8]) {
+    drigs_worker::fuzz_training_log(input);
+}
+
 pub fn exec_frames(input: &[u8]) {
     let mut buffer = BytesMut::from(input);
     while let Ok(Some(frame)) = Frame::decode(&mut buffer) {
@@ -91,13 +95,14 @@ mod tests {
     #[test]
     fn all_seeds_pass() {
         type Target = fn(&[u8]);
-        let targets: [(&str, Target); 8] = [
+        let targets: [(&str, Target); 9] = [
             ("job_file", job_file),
             ("script_directives", script_directives),
             ("sbatch_directives", sbatch_directives),
             ("index_set", index_set),
             ("host_list", host_list),
             ("tree", tree),
+            ("training_log", training_log),
             ("exec_frames", exec_frames),
             ("step_frames", step_frames),
         ];

@@ -123,6 +123,7 @@ class Client:
         launcher: str | None = None,
         build_once: bool = False,
         rebuild: bool = False,
+        results: StrPath | None = None,
     ) -> str:
         """Returns the job's id, once the cluster will not lose it any more.
 
@@ -133,8 +134,8 @@ class Client:
         The job gets this process's umask and its venv or conda environment. `export="NONE"` leaves the environment out, and
         `export="ALL"` passes all variables. From macOS and Windows, it gets none of these, and not the current directory either.
 
-        `files`, `artifacts`, `inputs`, `secrets`, `service` and `port` work like the flags of `drigs submit`. `files` also takes the
-        result of `upload`, and `service` also takes `{"name": "chat", "ready_path": "/health", "shared": True}`.
+        `files`, `artifacts`, `results`, `inputs`, `secrets`, `service` and `port` work like the flags of `drigs submit`. `files` also takes
+        the result of `upload`, and `service` also takes `{"name": "chat", "ready_path": "/health", "shared": True}`.
 
         `notify` lists the events to be notified of: "start", "end", "fail", "time-limit" or "all". `notify_to` names destinations
         or mail addresses, and defaults to all destinations that are open to you.
@@ -162,6 +163,7 @@ class Client:
             "queue": queue,
             "files": files,
             "artifacts": artifacts,
+            "results": results,
             "inputs": inputs,
             "secrets": secrets,
             "service": service,
@@ -783,6 +785,8 @@ def _as_job_keys(settings: Mapping[str, Any]) -> dict[str, Any]:
     if "artifacts" in converted:
         paths = converted["artifacts"]
         converted["artifacts"] = [_posix(it) for it in ([paths] if isinstance(paths, (str, os.PathLike)) else paths)]
+    if "results" in converted:
+        converted["results"] = _posix(converted["results"])
     if "project_file" in converted:
         converted["project_file"] = os.fspath(converted["project_file"]).replace(os.sep, "/")
     if "port" in converted:

@@ -50,7 +50,8 @@
 /// - 29: a job records the packages that it has resolved, and the times of its uploaded files. It can build once for a sweep, or afresh.
 ///   Its time for packages has milliseconds.
 /// - 30: a job can need its submitter's directory. It gains the workers that turn out to have it, and waits while that is unavailable.
-pub const FEATURE_LEVEL: u32 = 30;
+/// - 31: a job can name the log that has its results.
+pub const FEATURE_LEVEL: u32 = 31;
 
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
 /// applies each entry under the same rules.
@@ -180,3 +181,5 @@ pub const OUTPUT_FILES_LEVEL: u32 = 28;
 pub const BUILDS_LEVEL: u32 = 29;
 /// First feature level with [directory workers](crate::model::Job::directory_workers).
 pub const EXISTING_LABS: u32 = 30;
+/// First feature level at which a job can name the [log with its results](crate::model::Remote::results).
+pub const RESULT_LOGS: u32 = 31;

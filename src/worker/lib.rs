@@ -12,6 +12,7 @@ pub mod system;
 
 pub use self::agent::config::{Config, WorkerAction, WorkerArgs, check_name, read_stdin};
 pub use self::agent::run;
+pub use self::data::curves::fuzz::training_log as fuzz_training_log;
 pub use self::doctor::MachineDoctor;
 pub use self::system::machine::outer_address;
 pub use self::system::tree::remove as remove_tree;

@@ -348,19 +348,21 @@ class Pages(GuideTest):
     @page
     def test_results(self):
         ann, follow = self.ann, self.follow
-        ann.write({"train.py": "import json, os\n" + self.take("with open", "python")})
-        self.job = self.submit("drigs submit")
+        append = textwrap.indent(self.take("with open", "python"), "    ")
+        scalars = "os.system('python event_writer.py runs 0.25 1 2')"
+        ann.write({"event_writer.py": (ROOT / "tests/remote/event_writer.py").read_text(), "train.py": f"import os; {scalars}"})
+        self.job = self.submit("drigs submit --project --sweep")
         ann.output(self.job)
         self.assertEqual(follow("drigs results --sort").count("0.25"), 4)
-        ann.output(ann.submit("--project", "--", "python", "train.py"))
+        ann.write({"train.py": "import os; os.makedirs('logs/0'); open('logs/0/metrics.csv', 'w').write('step,loss\\n1,0.25\\n')"})
+        ann.output(self.submit("drigs submit --project --results"))
         self.assertEqual(follow("drigs results 12 13").count("0.25"), 5)
         self.assertEqual(self.check(f"drigs results {self.submit('drigs rerun 12.3')}").count("0.01"), 3)
 
-        append = textwrap.indent(self.take("with open", "python"), "    ")
-        ann.write({"train.py": f"import json, os, time\nfor step, loss in enumerate([0.75, 0.5]):\n{append}time.sleep(600)"})
+        ann.write({"train.py": f"import json, os, time\nfor step, loss in enumerate([0.5, 0.75]):\n{append}time.sleep(600)"})
         self.job = self.submit("drigs rerun 12 --project")
-        wait_for("the curves", lambda: ann.drigs("results", self.job).stdout.count("0.5 ") == 4)
-        follow("drigs results 12 --sort", r"0\.5 .*RUNNING")
+        wait_for("the curves", lambda: ann.drigs("results", self.job).stdout.count("0.75 ") == 4)
+        follow("drigs results 12 --sort-min", r"0\.5 +0\.01 +RUNNING")
         follow("drigs cancel")
         wait_for("the task to end", lambda: ann.json("inspect", self.job)["tasks"]["cancelled"] == 1)
         self.assertEqual(follow("drigs results 12 --curves").count("0.75"), 4)

@@ -44,7 +44,7 @@ pub struct ResultsArgs {
     /// Show only this parameter or result. Repeat the flag for more
     #[arg(long, value_name = "KEY", conflicts_with = "curves")]
     column: Vec<String>,
-    /// Print every point of the curves that appended lines form, instead of the last values
+    /// Print every point of the curves, instead of the last values
     #[arg(long, conflicts_with = "sort")]
     curves: bool,
     /// With --curves: print only the curves with this name
@@ -59,11 +59,10 @@ Examples:
   drigs results 12 --sort-min val/loss --column lr --column val/loss
   drigs results 12 --curves --key loss -o csv
 
-A task reports results by writing a JSON object to the file $DRIGS_RESULTS_FILE:
-  drigs submit --project --sweep lr=0.1,0.01 -- \\
-    sh -c 'python train.py --lr $lr && cp metrics.json $DRIGS_RESULTS_FILE'
+A task's results and curves come from the TensorBoard scalars that it writes.
+To use a log in CSV or JSON instead, submit with --results PATH.
 
-A running task shows what it last wrote. Lines that it appends form curves:
+A task can also append lines to the file $DRIGS_RESULTS_FILE:
   {\"step\": 100, \"loss\": 0.31}";
 
 /// A task, and its best value if the user asked for one.
@@ -153,7 +152,7 @@ fn warn(tasks: &[TaskView], columns: &[Column<'_>], screen: &mut Screen<'_>) {
     }
     match errors.count() {
         0 if private.is_empty() && !columns.iter().any(|it| matches!(it.key, Key::Result(_))) => screen.note(
-            "no task has results yet; a task reports them in the file $DRIGS_RESULTS_FILE; see `drigs results -h`",
+            "no task has results yet; they come from its TensorBoard scalars, the file $DRIGS_RESULTS_FILE or `submit --results`; see `drigs results -h`",
         ),
         count if count > curves::MAX_WARNINGS => {
             let tasks = counted(count, "task");

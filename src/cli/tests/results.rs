@@ -48,7 +48,8 @@ fn tasks_are_ranked_by_their_best_finite_value() {
         14.2  1          0.3  1     RUNNING  1m1s
         14.0  -          0.1  NaN   RUNNING  1m1s
         14.4  -          0.5  -     RUNNING  1m1s
-    "#]].assert_eq(&run_on(&fake, "results 14 --sort-min loss"));
+    "#]]
+    .assert_eq(&run_on(&fake, "results 14 --sort-min loss"));
     expect![[r#"
         task_id,lr,loss,status,seconds,max(loss)
         14.3,0.4,'-inf,RUNNING,61,10
@@ -56,7 +57,8 @@ fn tasks_are_ranked_by_their_best_finite_value() {
         14.2,0.3,1,RUNNING,61,1
         14.0,0.1,NaN,RUNNING,61,
         14.4,0.5,,RUNNING,61,
-    "#]].assert_eq(&run_on(&fake, "results 14 --sort-max loss -o csv"));
+    "#]]
+    .assert_eq(&run_on(&fake, "results 14 --sort-max loss -o csv"));
     let mut ranked = json_of(&fake, "results 14 --sort-min loss").swap_remove(0);
     let best =
         json!({"name": "loss", "mode": "min", "value": 0.5, "is_last": false, "error": null});
@@ -111,7 +113,8 @@ fn any_name_can_be_chosen_and_stays_text() {
         task_id,"'=SUM(A1), <b>é: $x^2$/1",lr,status,seconds,"best.min(=SUM(A1), <b>é: $x^2$/1)"
         14.1,3,0.2,RUNNING,61,-1
         14.0,2,0.1,RUNNING,61,2
-    "#]].assert_eq(&run_on(&fake, &format!("{line} -o csv")));
+    "#]]
+    .assert_eq(&run_on(&fake, &format!("{line} -o csv")));
     let chosen = json_of(&fake, &format!("results 14 --sort lr --column '{name}'")).swap_remove(0);
     assert_eq!((&chosen["numbers"], &chosen["parameters"]), (&json!({name: 2}), &Value::Null));
 }

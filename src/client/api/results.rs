@@ -1,4 +1,4 @@
-//! What is derived from a task's results file: typed numbers, and curves. See `docs/internals/decisions/0073-curves.md`.
+//! What is derived from a task's results file or log: typed numbers, and curves. See `docs/internals/decisions/0073-curves.md`.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,9 @@ pub const MAX_CURVES: usize = 100;
 pub const PRIVATE: &str = "the results are private";
 /// The [axis](Curve::axis) of values in lines without a step.
 pub const LINE_AXIS: &str = "line";
-const MAX_POINTS: usize = 1000;
+/// Maximum number of points of one curve.
+#[doc(hidden)]
+pub const MAX_POINTS: usize = 1000;
 const MAX_TOTAL_POINTS: usize = 12_000;
 
 pub type Numbers = BTreeMap<String, Number>;
@@ -39,13 +41,13 @@ pub struct TaskCurves {
     pub error: Option<String>,
 }
 
-/// The values of one name in the lines of a results file.
+/// The values of one name in a results file or a log.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Curve {
     pub name: String,
     /// The name that gives the steps, or [`LINE_AXIS`].
     pub axis: String,
-    /// Finite and ascending.
+    /// Finite and sorted. Points with the same step are in the order in which they were written.
     #[serde(serialize_with = "shortest")]
     pub steps: Vec<f64>,
     /// One for each step. JSON has `null` for those that are not finite.
@@ -80,61 +82,72 @@ pub fn number(text: &str) -> Option<Number> {
 }
 
 impl TaskCurves {
-    /// Adds the points that an earlier attempt has before the first step of these curves.
+    /// Adds the points of an earlier attempt that these curves do not [replace](Curve::continue_from).
     #[doc(hidden)]
     pub fn continue_from(&mut self, earlier: TaskCurves) {
-        let starts = Vec::from_iter(
-            self.curves.iter().filter_map(|it| Some((it.axis.clone(), *it.steps.first()?))),
-        );
-        if starts.is_empty() {
-            self.error = self.error.take().or(earlier.error);
-        }
-        for mut curve in earlier.curves {
-            let same_axis = starts.iter().filter(|(axis, _)| *axis == curve.axis);
-            match same_axis.map(|(_, step)| *step).reduce(f64::min) {
-                Some(start) => curve.truncate(start),
-                None if starts.is_empty() => {}
-                None => continue,
-            }
+        let mut is_used = self.curves.is_empty();
+        for curve in earlier.curves {
             match self.curves.binary_search_by(|it| it.key().cmp(&curve.key())) {
-                _ if curve.steps.is_empty() => {}
-                Ok(at) => {
-                    let later = &mut self.curves[at];
-                    later.steps.splice(..0, curve.steps);
-                    later.values.splice(..0, curve.values);
-                    later.thinned |= curve.thinned;
+                Ok(at) => is_used |= self.curves[at].continue_from(curve),
+                Err(at) if self.curves.len() < MAX_CURVES => {
+                    self.curves.insert(at, curve);
+                    is_used = true;
                 }
-                Err(at) if self.curves.len() < MAX_CURVES => self.curves.insert(at, curve),
-                Err(_) => {}
+                Err(_) => _ = self.error.get_or_insert_with(|| {
+                    format!("some curves of earlier attempts are left out: a task has at most {MAX_CURVES}")
+                }),
             }
         }
-        let count = self.curves.len();
-        self.curves.iter_mut().for_each(|it| it.thin(count));
+        self.error = self.error.take().or(earlier.error.filter(|_| is_used));
+        self.thin();
+    }
+
+    /// [Thins](Curve::thin) each curve to its share of the task's points.
+    #[doc(hidden)]
+    pub fn thin(&mut self) {
+        let count = self.curves.iter().filter(|it| it.steps.len() > 1).count();
+        let limit = MAX_POINTS.min(MAX_TOTAL_POINTS / count.clamp(1, MAX_CURVES));
+        self.curves.iter_mut().for_each(|it| it.thin(limit));
     }
 }
 
 impl Curve {
-    /// Adds a point in place of all those from its step on, which a resumed run repeats.
+    /// Adds a point after those with the same or a lower step.
     #[doc(hidden)]
-    pub fn push(&mut self, step: f64, value: f64) {
-        self.truncate(step);
-        self.steps.push(step);
-        self.values.push(value);
+    pub fn insert(&mut self, step: f64, value: f64) {
+        let at = self.steps.partition_point(|it| *it <= step);
+        self.steps.insert(at, step);
+        self.values.insert(at, value);
     }
 
-    /// Drops points if this has more than its share among `curves` curves. Keeps the first and the last point. In each of some equal
-    /// ranges of steps, it keeps the lowest value, the highest, and the first that is not finite.
+    /// Adds the points that an earlier attempt has before this curve's first step, and returns whether there are any. Each curve has
+    /// its own first step, because trainers write some values at step 0 whenever they start.
     #[doc(hidden)]
-    pub fn thin(&mut self, curves: usize) {
-        let limit = MAX_POINTS.min(MAX_TOTAL_POINTS / curves.clamp(1, MAX_CURVES));
+    pub fn continue_from(&mut self, mut earlier: Curve) -> bool {
+        earlier.truncate(self.steps.first().copied().unwrap_or(f64::INFINITY));
+        let is_used = !earlier.steps.is_empty();
+        self.steps.splice(..0, earlier.steps);
+        self.values.splice(..0, earlier.values);
+        self.thinned |= earlier.thinned && is_used;
+        is_used
+    }
+
+    /// Drops points if this has more than `limit`, which must be at least 8. Keeps the first and the last point. In each of some
+    /// equal ranges, it keeps the lowest value, the highest, and the first that is not finite.
+    #[doc(hidden)]
+    pub fn thin(&mut self, limit: usize) {
         if self.steps.len() <= limit {
             return;
         }
         let (last, values) = (self.steps.len() - 1, &self.values);
         let (start, span) = (self.steps[0], self.steps[last] - self.steps[0]);
         let mut ranges = vec![[None::<usize>; 3]; limit / 4];
+        // Ranges of steps would leave most of the limit unused.
+        let has_few_steps = self.steps.chunk_by(|a, b| a == b).count() < ranges.len();
         for (at, (step, value)) in self.steps.iter().zip(values).enumerate() {
-            let range = ((step - start) / span * (limit / 4) as f64) as usize;
+            let position =
+                if has_few_steps { at as f64 / last as f64 } else { (step - start) / span };
+            let range = (position * (limit / 4) as f64) as usize;
             let [lowest, highest, other] = &mut ranges[range.min(limit / 4 - 1)];
             if !value.is_finite() {
                 other.get_or_insert(at);
@@ -153,7 +166,8 @@ impl Curve {
     }
 
     /// Drops the points from `step` on.
-    fn truncate(&mut self, step: f64) {
+    #[doc(hidden)]
+    pub fn truncate(&mut self, step: f64) {
         let kept = self.steps.partition_point(|it| *it < step);
         self.steps.truncate(kept);
         self.values.truncate(kept);
@@ -177,8 +191,8 @@ mod tests {
     fn curve(name: &str, points: impl IntoIterator<Item = (u32, f64)>) -> Curve {
         let mut curve = Curve { name: name.into(), axis: "step".into(), ..Curve::default() };
         for (step, value) in points {
-            curve.push(step.into(), value);
-            curve.thin(1);
+            curve.insert(step.into(), value);
+            curve.thin(MAX_POINTS);
         }
         curve
     }
@@ -221,7 +235,13 @@ mod tests {
     }
 
     #[test]
-    fn a_later_attempt_replaces_the_steps_from_its_first_on() {
+    fn thinning_keeps_the_shape_of_a_curve_with_one_step() {
+        let Curve { values, .. } = curve("loss", (0..1001).map(|it| (0, f64::from(it))));
+        assert!(values.len() >= 500 && values.is_sorted());
+    }
+
+    #[test]
+    fn a_later_attempt_replaces_the_steps_of_each_curve_from_its_first_on() {
         let of = |curves| TaskCurves { curves, ..TaskCurves::default() };
         let flat =
             |name, steps: std::ops::Range<u32>, value| curve(name, steps.map(|it| (it, value)));
@@ -230,7 +250,11 @@ mod tests {
         later.continue_from(earlier.clone());
         assert_eq!(
             later.curves,
-            [flat("a", 0..2, 1.0), curve("b", [(1, 1.0), (2, 2.0), (3, 2.0)])]
+            [
+                flat("a", 0..4, 1.0),
+                curve("b", [(1, 1.0), (2, 2.0), (3, 2.0)]),
+                flat("c", 2..4, 1.0)
+            ]
         );
         let mut empty = TaskCurves::default();
         empty.continue_from(earlier.clone());
@@ -247,14 +271,15 @@ mod tests {
         /// wandb/wandb#4482, wandb/wandb#6728).
         #[test]
         fn each_step_appears_once_with_its_last_value(runs in prop::collection::vec((0..30u32, 1..30u32), 1..6)) {
-            let (mut points, mut expected) = (Vec::new(), Vec::new());
+            let (mut found, mut expected) = (Curve::default(), Vec::new());
             for (run, (lost, length)) in (0u32..).zip(runs) {
                 let start = (expected.len() as u32).saturating_sub(lost);
                 expected.truncate(start as usize);
                 expected.extend((0..length).map(|_| f64::from(run)));
-                points.extend((start..start + length).map(|step| (step, f64::from(run))));
+                let later = curve("loss", (start..start + length).map(|step| (step, f64::from(run))));
+                let earlier = std::mem::replace(&mut found, later);
+                found.continue_from(earlier);
             }
-            let found = curve("loss", points);
             prop_assert_eq!(found.steps, Vec::from_iter((0..expected.len() as u32).map(f64::from)));
             prop_assert_eq!(found.values, expected);
         }

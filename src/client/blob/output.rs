@@ -54,6 +54,9 @@ pub struct Origin {
     pub deleted: Vec<OsString>,
     /// The job's `--input` arguments.
     pub inputs: Vec<String>,
+    /// The worker's record of how much of each log the attempts before this one had written.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub log_history: String,
 }
 
 impl Manifest {

@@ -385,6 +385,11 @@ job_fields! {
             .node_key("optional_artifacts", Kind::Bool, Node::boolean)
             .write_some(|spec| spec.remote().optional_artifacts.then_some(json!(true)))
             .apply(|spec, is_optional| spec.remote.iter_mut().for_each(|it| it.optional_artifacts = is_optional));
+        /// Log with each task's results and curves: JSON lines, CSV, trainer_state.json or TensorBoard events. It can have wildcards.
+        results: Option<String> => flag(DATA, "--results PATH", remote::relative_path)
+            .key("results", Kind::Text, remote::relative_path)
+            .write_some(|spec| Some(json!(spec.remote().results.as_ref()?)))
+            .apply(|spec, path| spec.remote_mut().results = Some(path));
         /// Let the worker delete the files that the job writes in its working directory soon after its end, instead of keeping them.
         discard_output: Option<bool> => flag(DATA, "--discard-output", value::switch)
             .node_key("discard_output", Kind::Bool, Node::boolean)

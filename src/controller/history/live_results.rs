@@ -24,15 +24,16 @@ impl LiveResults {
             .retain(|id, _| state.live_attempt(*id).is_some_and(|it| it.part_on(worker).is_some()));
     }
 
-    /// Returns the first node of a task's attempt that has results, with those.
+    /// Returns the first node of a task's attempt that has values, or else an error, with its results.
     pub fn first<'a>(&self, task: TaskId, attempt: &'a Attempt) -> Option<(&'a Part, Results)> {
         let (workers, id) = (self.0.lock(), AttemptId { task, number: attempt.number });
-        attempt.parts.iter().find_map(|part| {
+        let all = attempt.parts.iter().filter_map(|part| {
             let results = match part.ending() {
                 Some(ending) => ending.results.as_deref(),
                 None => workers.get(&part.slice.worker)?.get(&id),
             };
-            Some((part, results?.clone()))
-        })
+            Some((part, results?))
+        });
+        all.min_by_key(|(_, it)| it.values.is_empty()).map(|(part, it)| (part, it.clone()))
     }
 }

@@ -484,6 +484,7 @@ pub fn spec_level(spec: &JobSpec) -> u32 {
         (crate::level::OUTPUT_FILES_LEVEL, !spec.project().added_files.is_empty()),
         (crate::level::BUILDS_LEVEL, spec.project().has_build_options()),
         (crate::level::BUILDS_LEVEL, spec.remote().file_times.is_some()),
+        (crate::level::RESULT_LOGS, spec.remote().results.is_some()),
         (
             crate::level::BUILDS_LEVEL,
             spec.project().environment.iter().any(|it| it.rerun_of.is_some()),

@@ -93,6 +93,7 @@ mod tests {
             results_file: dir.path().join(FILE),
             cache: None,
             compiled: None,
+            logs: Default::default(),
         };
         assert_eq!(read(&dirs), None);
         fs::write(dir.path().join("other"), r#"{"a": 1}"#).unwrap();

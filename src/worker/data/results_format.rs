@@ -9,6 +9,8 @@ use serde_json::{Deserializer, from_str, value::RawValue};
 use drigs_core::model::{Collect as _, Results, Sort as _, counted};
 
 pub const VARIABLE: &str = "DRIGS_RESULTS_FILE";
+/// What messages call the results file.
+pub const SUBJECT: &str = "$DRIGS_RESULTS_FILE";
 
 /// An object with a longer dotted name is left out. That also bounds the depth.
 const MAX_PREFIX: usize = 128;
@@ -65,35 +67,57 @@ pub fn parse(bytes: &[u8]) -> Results {
 
 /// Reads a line that is exactly one object and is not indented, as part of a larger document would be.
 pub fn parse_line(line: &str) -> Option<Values> {
-    let read = |text: &str| {
-        let (members, mut values) = (from_str::<Object<'_>>(text).ok()?, Values::new());
-        members.into_iter().for_each(|(name, it)| _ = flatten(name, it.get(), &mut values));
-        Some(values)
-    };
     let line = Some(line).filter(|it| it.starts_with('{') && it.ends_with('}'))?;
-    read(line).or_else(|| read(&quote_words(line)))
+    parse_object(line).or_else(|| parse_object(&quote_words(line)))
+}
+
+/// Calls `add` with each row of a file that is one JSON value: a list of objects, an object with such a list as its `log_history`, or
+/// another object. Returns whether it is one.
+pub fn parse_document(bytes: &[u8], add: &mut dyn FnMut(Values)) -> bool {
+    let text = String::from_utf8_lossy(bytes);
+    let is_valid = from_str::<&RawValue>(&text).is_ok();
+    let text = if is_valid { text } else { text.split_inclusive('\n').map(quote_words).collect() };
+    let list = match from_str::<Object<'_>>(&text).map(|it| it.get("log_history").copied()) {
+        Ok(Some(history)) => history.get(),
+        Ok(None) => return parse_object(&text).map(add).is_some(),
+        Err(_) => &text,
+    };
+    let rows = from_str::<Vec<&RawValue>>(list).ok();
+    let rows = rows.filter(|all| all.iter().all(|it| it.get().starts_with('{')));
+    rows.map(|all| all.iter().filter_map(|it| parse_object(it.get())).for_each(add)).is_some()
+}
+
+fn parse_object(text: &str) -> Option<Values> {
+    let (members, mut values) = (from_str::<Object<'_>>(text).ok()?, Values::new());
+    members.into_iter().for_each(|(name, it)| _ = flatten(name, it.get(), &mut values));
+    Some(values)
 }
 
 pub fn add_problem(results: &mut Results, problem: &str) {
-    let subject =
-        results.error.take().map_or(format!("${VARIABLE}"), |it| format!("{it}; it also"));
+    add_problem_of(SUBJECT, results, problem);
+}
+
+fn add_problem_of(subject: &str, results: &mut Results, problem: &str) {
+    let subject = results.error.take().map_or(subject.to_owned(), |it| format!("{it}; it also"));
     results.error = Some(format!("{subject} {problem}"));
 }
 
-/// Leaves out values until the cluster accepts the results: first the very long ones, and then the most deeply nested.
-pub fn fit(results: &mut Results) {
+/// Leaves out values until the cluster accepts the results: first the very long ones, and then the most deeply nested. The error then
+/// starts with `subject` and ends with `advice`.
+pub fn fit(results: &mut Results, subject: &str, advice: &str) {
     if results.size() <= Results::MAX_SIZE {
         return;
     }
     let mut values = Vec::from_iter(std::mem::take(&mut results.values));
-    add_problem(
+    add_problem_of(
+        subject,
         results,
         &format!(
-            "is larger than the limit of 4K with its {}, so some are left out; store large results with --artifacts",
+            "is larger than the limit of 4K with its {}, so some are left out{advice}",
             counted(values.len(), "value")
         ),
     );
-    values.order_by_key(|(name, it)| (it.len() / 64, name.matches('.').count()));
+    values.order_by_key(|(name, it)| (it.len() / 64, name.matches(['.', '/']).count()));
     let mut room = Results::MAX_SIZE - results.size();
     for (name, value) in values {
         if let Some(left) = room.checked_sub(name.len() + value.len()) {
@@ -178,7 +202,7 @@ mod tests {
 
     fn read(text: &str) -> (String, Option<String>) {
         let mut results = parse(text.as_bytes());
-        fit(&mut results);
+        fit(&mut results, SUBJECT, "");
         assert!(results.size() <= Results::MAX_SIZE);
         (
             Vec::from_iter(results.values.iter().map(|(name, it)| format!("{name}={it}")))

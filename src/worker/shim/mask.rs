@@ -43,6 +43,11 @@ impl Masker {
         self.drain(true)
     }
 
+    /// Like [`Self::mask_text`], for a job that may have no secrets.
+    pub fn mask(masker: Option<&Masker>, text: String) -> String {
+        masker.map(|it| it.mask_text(&text)).unwrap_or(text)
+    }
+
     /// Masks the secrets in a complete text.
     pub fn mask_text(&self, text: &str) -> String {
         let mut own = Masker { patterns: self.patterns.clone(), pending: text.into(), covered: 0 };

@@ -11,6 +11,7 @@ pub(super) mod exec;
 mod freeze;
 mod gate;
 mod grace;
+mod helper;
 mod hook;
 mod inbox;
 mod lease;

@@ -38,7 +38,12 @@ impl Scope {
     /// Returns the processes below this one and those in the job's container, parents first. Leaves out the process group of
     /// `shim`, which holds the shim and the tools that it runs.
     pub fn processes(&mut self, shim: i32) -> Vec<Stat> {
-        let mut found = process::subtree(std::process::id().cast_signed());
+        self.below(std::process::id().cast_signed(), shim)
+    }
+
+    /// Like [`Self::processes`], for those below `root`.
+    pub fn below(&mut self, root: i32, shim: i32) -> Vec<Stat> {
+        let mut found = process::subtree(root);
         found.retain(|stat| stat.group != shim);
         found.extend(self.container_processes());
         found

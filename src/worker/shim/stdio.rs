@@ -1,8 +1,7 @@
 //! Connects a job's stdin, stdout and stderr to files that the user chose.
 //!
-//! A helper process that runs as the job's user opens and writes each file. The job's shim thus never opens a user's path with its
-//! own privileges, and never waits for a slow file system. The shim sends the output to the helper through a socket. The helper
-//! answers with an empty line once the file is open, and with one line for each problem.
+//! A [`Helper`] opens and writes each file. The shim sends it the output through a socket. The helper answers with an empty line once
+//! the file is open, and with one line for each problem.
 
 use std::{
     collections::VecDeque,
@@ -18,16 +17,14 @@ use std::{
 use rustix::{
     event::{PollFd, PollFlags},
     fs::Mode,
-    process::{Signal, chdir, umask},
-    thread::set_name,
+    process::{chdir, umask},
 };
 
-use super::start::StartError;
+use super::{helper::Helper, start::StartError};
 use crate::data::attempt_dir::JobStdio;
 use crate::system::account::switch_user;
 use crate::system::descriptors;
-use crate::system::process::Process;
-use crate::system::sys::{self, Fork, SingleThreaded, error_text};
+use crate::system::sys::{self, SingleThreaded, error_text};
 
 /// Maximum wait for a file to open. A job then starts without knowing whether its output file can be opened.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,13 +49,6 @@ pub struct OutputFile {
     is_mid_line: bool,
 }
 
-/// A process that accesses one file as the job's user. Dropping this value kills the process.
-#[derive(Debug)]
-struct Helper {
-    process: Option<Process>,
-    socket: UnixStream,
-}
-
 /// Opens the file `path` for use as a job's standard input.
 pub fn open_input(
     proof: &SingleThreaded,
@@ -66,7 +56,7 @@ pub fn open_input(
     path: &str,
 ) -> Result<File, StartError> {
     let failed = |cause: &str| format!("cannot open the input file `{path}`: {cause}");
-    let helper = Helper::start(proof, stdio, |socket| {
+    let helper = start_helper(proof, stdio, |socket| {
         let file = File::open(path).map_err(|error| failed(&error_text(&error)))?;
         let sent = descriptors::send(socket.as_fd(), b"\n", file.as_fd());
         sent.map(drop).map_err(|error| failed(&error_text(&error)))
@@ -92,7 +82,7 @@ impl OutputFile {
         path: &str,
         job_umask: u32,
     ) -> Result<OutputFile, StartError> {
-        let helper = Helper::start(proof, stdio, |socket| {
+        let helper = start_helper(proof, stdio, |socket| {
             umask(Mode::from_bits_truncate(job_umask));
             let file = create(path, stdio).map_err(|error| {
                 let hint = match error.kind() {
@@ -199,48 +189,17 @@ impl OutputFile {
     }
 }
 
-impl Helper {
-    /// Forks a helper process that runs the closure `main` as the job's user, in the job's working directory. The helper reports
-    /// any error as a line of text on its socket.
-    ///
-    /// It is forked as a sibling of the job's shim. A child would count as one of the job's processes, and so would delay the job's
-    /// end and be killed with the job.
-    fn start(
-        proof: &SingleThreaded,
-        stdio: &JobStdio,
-        main: impl FnOnce(&UnixStream) -> Result<(), String>,
-    ) -> io::Result<Helper> {
-        let (socket, other_end) = UnixStream::pair()?;
-        if let Fork::Parent(pid) = proof.fork_sibling()? {
-            return Ok(Helper { process: Process::with_pid(pid.as_raw_nonzero().get()), socket });
+/// Starts a helper that runs `main` as the job's user, in the job's working directory. It reports any error as a line on its socket.
+fn start_helper(
+    proof: &SingleThreaded,
+    stdio: &JobStdio,
+    main: impl FnOnce(&UnixStream) -> Result<(), String>,
+) -> io::Result<Helper> {
+    Helper::start(proof, c"drigs-stdio", |socket| {
+        if let Err(problem) = enter(stdio).and_then(|()| main(socket)) {
+            reply(socket, &problem);
         }
-        if let Ok(socket) = isolate(other_end)
-            && let Err(problem) = enter(stdio).and_then(|()| main(&socket))
-        {
-            reply(&socket, &problem);
-        }
-        sys::exit_now(0)
-    }
-}
-
-impl Drop for Helper {
-    fn drop(&mut self) {
-        // Usually the process has already exited.
-        let _ = self.process.map(|process| process.signal(Signal::KILL));
-    }
-}
-
-/// Closes all file descriptors that the helper process has inherited, except `socket`. Otherwise a user could choose a path such as
-/// `/proc/self/fd/2` to reach the worker's own files.
-fn isolate(socket: UnixStream) -> io::Result<UnixStream> {
-    let null = OpenOptions::new().write(true).open("/dev/null")?;
-    sys::duplicate_onto(socket.as_fd(), 0)?;
-    sys::duplicate_onto(null.as_fd(), 1)?;
-    sys::duplicate_onto(null.as_fd(), 2)?;
-    drop((socket, null));
-    sys::close_from(3);
-    set_name(c"drigs-stdio")?;
-    Ok(io::stdin().as_fd().try_clone_to_owned()?.into())
+    })
 }
 
 /// Switches to the job's user, and enters the first of the job's possible working directories that the user can access.

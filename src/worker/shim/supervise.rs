@@ -24,7 +24,7 @@ use super::{
     outcome::{Outcome, to_millis},
     output::CHECK_INTERVAL,
     progress::ProgressSender,
-    results::Follower,
+    results::{Follower, Running},
     reuse::{ANNOUNCE_DELAY, Reuse},
     scratch, shutdown,
     start::{self, StartError},
@@ -35,7 +35,7 @@ use super::{
     watchdog::Watchdog,
 };
 use crate::data::attempt_dir::{
-    AttemptDir, DataDir, Launch, StopCause, Tree, Unsynced, create_private, write_line,
+    AttemptDir, DataDir, Ended, Launch, StopCause, Tree, Unsynced, create_private, write_line,
 };
 use crate::data::control::{ToAgent, notify_agent};
 use crate::data::secrets;
@@ -121,6 +121,7 @@ impl Shim {
             // Only a message can start the command.
             inbox.listen()?;
         }
+        let results = Follower::begin(proof, &launch, dir, masker.clone());
         let mut lease = Lease::begin(watchdog.clone(), &launch, inbox.contact(), started)?;
         // A hung disk can delay the start until the task runs elsewhere.
         let mut may_start = || {
@@ -140,7 +141,7 @@ impl Shim {
             tracker: Tracker::new(&launch, started),
             locks,
             compiled,
-            results: Follower::new(masker),
+            results,
             limits: Limits::new(limits::Settings::of(&launch), started),
             progress: ProgressSender::default(),
             launch,
@@ -199,7 +200,7 @@ impl Shim {
                 self.steps.accept(proof, &self.launch);
                 self.check_gang(now, is_ready);
                 self.check_limits(now);
-                self.send_results();
+                self.send_results(proof);
             }
             if self.stopper.is_stopping() {
                 self.members.take_gates().for_each(Gate::cancel);
@@ -345,7 +346,7 @@ impl Shim {
             .finish_output(&self.stop_message().unwrap_or_default(), self.outcome.was_stopped());
         start::remove_temporary_files(proof, &self.launch);
         setup::close(&self.launch, self.compiled.take(), self.outcome.exit());
-        self.read_results();
+        self.read_results(proof);
         if let Err(error) = reuse.shared_memory.finish(&self.launch) {
             print_stderr(format_args!(
                 "cannot leave the mounts of {}: {error}",
@@ -374,21 +375,20 @@ impl Shim {
         written.sync()
     }
 
-    fn send_results(&mut self) {
-        let dirs = self.launch.dirs.as_deref();
-        if let Some(results) = dirs.and_then(|dirs| self.results.poll(dirs, &self.dir)) {
+    fn send_results(&mut self, proof: &SingleThreaded) {
+        let processes = self.members.processes().collect();
+        let running = Running { proof, launch: &self.launch, dir: &self.dir, processes };
+        if let Some(results) = self.results.poll(running) {
             notify_agent(&self.data, self.launch.attempt, Some(&ToAgent::Results(results)));
         }
     }
 
-    fn read_results(&mut self) {
-        let dirs = self.launch.dirs.as_deref();
-        let results = dirs.and_then(|dirs| self.results.finish(dirs, &self.dir));
-        let Some((exit, results)) = self.outcome.exit_mut().zip(results) else { return };
-        if let Some(error) = &results.error {
-            let _ = self.dir.append_notice(error);
-        }
-        exit.results = Some(Box::new(results));
+    fn read_results(&mut self, proof: &SingleThreaded) {
+        let Some(exit) = self.outcome.exit_mut() else { return };
+        let processes = self.members.processes().collect();
+        let running = Running { proof, launch: &self.launch, dir: &self.dir, processes };
+        let has_succeeded = exit.ended == Ended::Exit(0) && exit.stopped.is_none();
+        exit.results = self.results.finish(running, has_succeeded).map(Box::new);
     }
 
     /// Returns the last lines of a batch script's output. A paused job gets none, because a later attempt may be writing its files.
@@ -589,7 +589,7 @@ impl Shim {
     fn next_timeout(&self, max: Duration) -> Duration {
         let now = BootTime::now();
         let due = self.limits.next_due(self.reading(now), self.stopper.is_stopping());
-        let limits = [due, self.contact_lost_at()];
+        let limits = [due, self.contact_lost_at(), self.results.due()];
         let step = self.stopper.due();
         let limits = limits.into_iter().flatten().filter(|_| !self.is_paused);
         let next = limits.chain(step).chain(self.announce_at()).min();

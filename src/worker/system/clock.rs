@@ -62,6 +62,11 @@ pub(crate) fn time_until_past(changed_at: Duration) -> Option<Duration> {
     (left <= resolution + CLOCK_TICK).then(|| left.max(Duration::from_millis(1)))
 }
 
+/// Returns the Unix time by the clock that dates files. A file that is written later has no earlier time.
+pub(crate) fn file_clock() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::RealtimeCoarse)).unwrap_or_default()
+}
+
 pub(crate) fn thread_cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }

@@ -40,7 +40,7 @@ class Trackers(ClusterTest):
         return self.cluster.submit("--files", "train.py", "-e", f"PATH={PATH}", *flags, "--", "python", "train.py")
 
     def test_tensorboard(self) -> None:
-        cluster, job = self.cluster, self.submit(LOG_SCALAR, "--artifacts", "runs")
+        cluster, job = self.cluster, self.submit(LOG_SCALAR)
         cluster.wait_for_output(job, "written")
         for line in recipe("TensorBoard").splitlines():
             command = line.removesuffix(" &").replace(" 12 ", f" {job} ").split()

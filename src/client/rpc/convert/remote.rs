@@ -11,7 +11,7 @@ use drigs_core::model::{
 
 message!(Remote <=> Remote in "remote." {
     files, artifacts, inputs, checkpoint_sync, secrets, ports, service, interactive,
-    optional_artifacts, resume, discard_output, resumable, resume_output, file_times,
+    optional_artifacts, resume, discard_output, resumable, resume_output, file_times, results,
 });
 message!(ResumeOutput <=> ResumeOutput { attempt, prefers_upload });
 message!(Resume <=> Resume { job, task });

@@ -125,5 +125,5 @@ fn no_field_is_added_to_a_released_level() {
         assert!(level.parse().unwrap_or(0) <= FEATURE_LEVEL, "{names}");
         *counts.entry(level).or_default() += names.split_whitespace().count() - 1;
     }
-    expect![[r#"{"10": 10, "11": 2, "14": 5, "15": 6, "16": 5, "18": 2, "19": 4, "20": 2, "25": 2, "27": 4, "28": 6, "29": 3, "8": 1, "9": 11, "base": 493, "hint": 12}"#]].assert_eq(&format!("{counts:?}"));
+    expect![[r#"{"10": 10, "11": 2, "14": 5, "15": 6, "16": 5, "18": 2, "19": 4, "20": 2, "25": 2, "27": 4, "28": 6, "29": 3, "31": 1, "8": 1, "9": 11, "base": 493, "hint": 12}"#]].assert_eq(&format!("{counts:?}"));
 }

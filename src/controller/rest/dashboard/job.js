@@ -148,6 +148,7 @@ function about(job) {
     [!job.is_array && job.task_list[0]?.attempt > 1 ? "Last attempt" : "Run time", ran > 0 && `${shortDuration(ran)}${job.time_limit ? ` of ${duration(job.time_limit * 1000)}` : ""}`],
     ["Dependency file", job.spec.project_file],
     ["Datasets", job.spec.datasets?.length > 0 && job.spec.datasets.map((dataset) => h("div", {}, dataset))],
+    ["Results from", job.spec.results],
     ["Minimum CUDA", job.spec.resources?.min_cuda],
     ["Git commit", job.spec.git_commit && [h("code", { title: job.spec.git_commit }, job.spec.git_commit.slice(0, 12)), job.spec.git_dirty && h("span.under", {}, "With uncommitted changes")]],
     ["Held by", job.held_by],

@@ -374,10 +374,11 @@ impl Attempt {
         }
     }
 
-    /// Returns the results of the first node that has any.
+    /// Returns the results of the first node that has values, or else of the first that has an error.
     #[doc(hidden)]
     pub fn results(&self) -> Option<&Results> {
-        self.parts.iter().find_map(|part| part.ending()?.results.as_deref())
+        let all = self.parts.iter().filter_map(|part| part.ending()?.results.as_deref());
+        all.min_by_key(|it| it.values.is_empty())
     }
 
     pub fn part_on(&self, worker: WorkerId) -> Option<&Part> {

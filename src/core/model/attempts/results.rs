@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::is_default;
 
-/// What a task wrote to `$DRIGS_RESULTS_FILE`.
+/// What a task wrote to `$DRIGS_RESULTS_FILE`, or the last values of its log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Results {
     /// The values by name. A number keeps the digits that the task wrote.

@@ -42,6 +42,7 @@ impl JobSpec {
         self.check_continuation()?;
         check_list("artifacts", &remote.artifacts, MAX_ENTRIES)?;
         remote.artifacts.iter().try_for_each(|path| check_relative_path("artifacts", path))?;
+        remote.results.iter().try_for_each(|path| self.check_results(path))?;
         check_list("inputs", &remote.inputs, MAX_ENTRIES)?;
         remote.inputs.iter().try_for_each(check_input)?;
         check_list("secrets", &remote.secrets, Secret::MAX_PER_USER)?;
@@ -54,6 +55,23 @@ impl JobSpec {
         service.model.as_deref().map_or(Ok(()), check_model)?;
         check_service(service)?;
         self.check_sleep(service)
+    }
+
+    fn check_results(&self, path: &str) -> Check {
+        let below = path.strip_prefix("$DRIGS_CHECKPOINT_DIR");
+        if below.is_some() && self.checkpoint.is_none() {
+            return invalid(
+                "results",
+                "the job has no $DRIGS_CHECKPOINT_DIR; add --checkpoint-sync or --checkpoint-dir",
+            );
+        }
+        if path.starts_with('/') && self.uses_container() {
+            return invalid(
+                "results",
+                "in a container, the path must be relative to the working directory; set that with --chdir",
+            );
+        }
+        check_relative_path("results", path.strip_prefix('/').unwrap_or(path))
     }
 
     fn check_continuation(&self) -> Check {

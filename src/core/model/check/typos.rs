@@ -78,9 +78,10 @@ fn formatted_placeholder(spec: &JobSpec, sweep: &Sweep) -> Option<String> {
     })
 }
 
-/// Returns the job's `--artifacts` paths and its `--checkpoint-dir`.
+/// Returns the job's `--artifacts` paths, its `--results` and its `--checkpoint-dir`.
 fn result_paths(spec: &JobSpec) -> impl Iterator<Item = &String> {
-    spec.remote().artifacts.iter().chain(spec.checkpoint.iter().flat_map(|it| &it.dir))
+    let checkpoints = spec.checkpoint.iter().flat_map(|it| &it.dir);
+    spec.remote().artifacts.iter().chain(&spec.remote().results).chain(checkpoints)
 }
 
 /// Returns the text between braces in `text` that could name a parameter. That leaves out JSON, `{}` and `a{2}`.

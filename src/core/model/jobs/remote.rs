@@ -56,6 +56,10 @@ pub struct Remote {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub file_times: Option<TreeRef>,
+    /// The log from which each task's results and curves are read. It can have wildcards and a sweep's placeholders.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub results: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -161,6 +165,7 @@ pub(crate) static EMPTY: Remote = Remote {
     resumable: false,
     resume_output: None,
     file_times: None,
+    results: None,
 };
 
 impl Remote {
@@ -202,6 +207,7 @@ impl Remote {
             | when(listens || self.interactive, Capabilities::STREAMS)
             | when(!self.secrets.is_empty(), Capabilities::SECRETS)
             | when(self.depends_on_output_files(), Capabilities::OUTPUT_FILES)
+            | when(self.results.is_some(), Capabilities::RESULT_LOGS)
             // Older workers do not tell the job its prefix.
             | when(self.keeps_prefix(), Capabilities::EXACT_RESULTS)
     }

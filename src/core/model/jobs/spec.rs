@@ -545,12 +545,17 @@ impl JobSpec {
             || self.distribution.as_ref().is_some_and(|it| it.stall_after.is_some())
     }
 
-    /// Returns the paths that may have a sweep's placeholders: those of the artifacts, the checkpoints and the standard streams.
+    /// Returns the paths that may have a sweep's placeholders: those of the artifacts, the results, the checkpoints and the standard streams.
     pub(crate) fn task_paths(&self) -> impl Iterator<Item = &String> {
         let stdio = &self.batch().stdio;
         let checkpoints = self.checkpoint.iter().flat_map(|it| &it.dir);
         let streams = [&stdio.stdin, &stdio.stdout, &stdio.stderr].into_iter().flatten();
-        self.remote().artifacts.iter().chain(checkpoints).chain(streams)
+        self.remote()
+            .artifacts
+            .iter()
+            .chain(&self.remote().results)
+            .chain(checkpoints)
+            .chain(streams)
     }
 
     /// Returns a directory for the task `index` alone: `dir` with the task's sweep values, and then the index if tasks of an array

@@ -56,6 +56,9 @@ impl Capabilities {
     /// The worker supports `--build-once` and `--rebuild`.
     #[doc(hidden)]
     pub const BUILDS: Self = Self(131_072);
+    /// The worker supports `--results`.
+    #[doc(hidden)]
+    pub const RESULT_LOGS: Self = Self(262_144);
     pub const ALL: Self = Self(
         Self::STREAMS.0
             | Self::BLOBS.0
@@ -110,6 +113,7 @@ impl fmt::Display for Capabilities {
             (Self::GANGS, "`--launcher command` and coordinated nodes"),
             (Self::OUTPUT_FILES, "resuming from output files"),
             (Self::BUILDS, "--build-once and --rebuild"),
+            (Self::RESULT_LOGS, "--results"),
             (Self::UV, "uv"),
             (Self::PIXI, "pixi"),
             (Self::APPTAINER, "apptainer"),

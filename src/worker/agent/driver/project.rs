@@ -92,7 +92,14 @@ pub fn plan(
     });
     let volumes = spec.container.iter().flat_map(|it| it.volumes.keys().cloned()).collect();
     (
-        JobDirs { account: work.account.clone(), results_file, cache, compiled, volumes },
+        JobDirs {
+            account: work.account.clone(),
+            results_file,
+            cache,
+            compiled,
+            volumes,
+            logs: Default::default(),
+        },
         setup.map(Box::new),
     )
 }

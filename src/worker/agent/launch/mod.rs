@@ -15,7 +15,7 @@ use super::config::Config;
 use super::driver::{self, Limits, Work, apptainer, docker, gang, gpu_env::Visibility, native};
 use super::gpu::{Gpus, guard::Mode};
 use super::health::Health;
-use super::staging::Staged;
+use super::staging::{Staged, logs_of};
 use crate::data::attempt_dir::{DataDir, Launch, outcome_now};
 use crate::data::datasets;
 use crate::data::settings::apptainer::Apptainer;
@@ -125,7 +125,8 @@ impl LaunchBuilder {
         let optional = Capabilities::PREPARATION
             | Capabilities::GANGS
             | Capabilities::OUTPUT_FILES
-            | Capabilities::BUILDS;
+            | Capabilities::BUILDS
+            | Capabilities::RESULT_LOGS;
         system::programs::capabilities() | optional | apptainer.unwrap_or_default()
     }
 
@@ -184,8 +185,9 @@ impl LaunchBuilder {
                 work.env.entry(String::from("HOME")).or_insert(home);
             }
         }
-        let (dirs, mut setup) =
+        let (mut dirs, mut setup) =
             driver::project::plan(&self.dir, assignment, &owners, in_apptainer, &mut work);
+        dirs.logs = logs_of(assignment, staged.map(|it| &it.plan));
         let portion = work.gang.as_ref().map(gang::Gang::portion);
         if let Some(steps) = &spec.batch().steps {
             let controllers = staged.map(|it| it.controllers.as_slice()).unwrap_or_default();

@@ -142,7 +142,9 @@ impl Continuation {
         inputs: Vec<String>,
         mut submitted: FileTimes,
     ) -> std::io::Result<()> {
-        let Some(Origin { uploaded_at, edited, .. }) = self.origin() else { return Ok(()) };
+        let Some(Origin { uploaded_at, edited, log_history, .. }) = self.origin() else {
+            return Ok(());
+        };
         // The clock of the other machine may be ahead.
         let times = self
             .outputs
@@ -171,6 +173,7 @@ impl Continuation {
             edited,
             deleted: Vec::new(),
             inputs,
+            log_history: log_history.clone(),
         };
         super::output::origin::write(draft, &origin)
     }

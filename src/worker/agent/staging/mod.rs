@@ -35,6 +35,6 @@ pub use self::{
     download::Staged,
     failure::Failure,
     output::OutputService,
-    plan::{Plan, host_path, needs_staging},
+    plan::{Plan, host_path, logs_of, needs_staging},
     transfers::{Event, Transfers},
 };

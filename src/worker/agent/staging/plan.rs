@@ -16,7 +16,7 @@ use super::{
 };
 use crate::agent::driver::path_text;
 use crate::data::attempt_dir::{AttemptDir, CHECKPOINTS};
-use crate::data::settings::checkpoints::Checkpoints;
+use crate::data::settings::{checkpoints::Checkpoints, setup::LogSettings};
 use crate::system::account::Account;
 use drigs_client::blob;
 use drigs_core::model::{Assignment, Collect as _, JobSpec, submit_context::SUBMIT_DIR};
@@ -257,6 +257,21 @@ pub fn artifacts_of(Assignment { spec, attempt, .. }: &Assignment) -> Vec<String
     match &spec.sweep {
         Some(sweep) => all.map(|it| sweep.path(it, attempt.task.index, glob::escape)).collect(),
         None => all.cloned().collect(),
+    }
+}
+
+/// Returns where the attempt's logs are. A staged attempt has a `plan`.
+pub fn logs_of(Assignment { spec, attempt, .. }: &Assignment, plan: Option<&Plan>) -> LogSettings {
+    let remote = spec.remote();
+    let has_default_dir = spec.checkpoint.as_ref().is_some_and(|it| it.dir.is_none());
+    LogSettings {
+        named: remote.results.as_ref().map(|it| match &spec.sweep {
+            Some(sweep) => sweep.path(it, attempt.task.index, glob::escape),
+            None => it.clone(),
+        }),
+        continues: attempt.number > 1 || remote.resume.is_some(),
+        owns_checkpoint_dir: remote.checkpoint_sync && has_default_dir,
+        working_dir: plan.filter(|_| spec.uses_container()).and_then(|it| it.working_dir.clone()),
     }
 }
 

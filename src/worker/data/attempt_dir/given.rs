@@ -120,6 +120,10 @@ impl GivenFiles {
         GivenFiles { setup_ended_at: setup_ended_at(dir).unwrap_or_default(), ..given }
     }
 
+    pub fn into_restored(self) -> BTreeSet<PathBuf> {
+        self.restored
+    }
+
     /// Returns a copy that knows when the attempt's setup succeeded, if that is news.
     pub fn after_setup(&self, dir: &AttemptDir) -> Option<GivenFiles> {
         let ended = self.setup_ended_at.is_zero().then(|| setup_ended_at(dir))??;

@@ -38,6 +38,22 @@ pub struct JobDirs {
     /// The host paths that the user wants mounted in the container.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub logs: LogSettings,
+}
+
+/// What the shim needs to find the logs with a task's results.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LogSettings {
+    /// The pattern of `--results`, with the task's sweep values.
+    pub named: Option<String>,
+    /// Whether an earlier attempt may have left logs.
+    pub continues: bool,
+    /// Whether DRIGS has made the checkpoint directory for this task.
+    pub owns_checkpoint_dir: bool,
+    /// The host path of a container's working directory.
+    pub working_dir: Option<PathBuf>,
 }
 
 /// The work to do before a job's command starts.

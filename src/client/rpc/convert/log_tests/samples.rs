@@ -490,6 +490,8 @@ fn project_samples(
     let mut resumed = spec.clone();
     resumed.remote_mut().optional_artifacts = true;
     resumed.remote_mut().resume = Some(drigs_core::model::Resume { job: JobId(3), task: Some(4) });
+    let mut logged = JobSpec::default();
+    logged.remote_mut().results = Some("logs/*.csv".into());
     let mut built = spec.clone();
     built.remote_mut().file_times = Some(tree);
     built.project_mut().environment = Some(Environment {
@@ -552,6 +554,7 @@ fn project_samples(
                 gc_epoch: 3,
             },
         ),
+        ("submit_job_results", self::submission(logged)),
         ("submit_job_model", self::submission(model_spec())),
         ("stop_asleep", Command::StopAsleep { attempt: "12.1.2".parse().unwrap() }),
         ("end_part_with_results", Command::EndPart { attempt, worker, epoch, ending }),

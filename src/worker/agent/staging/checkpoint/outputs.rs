@@ -17,7 +17,7 @@ use crate::agent::staging::glob;
 use crate::agent::staging::plan::Plan;
 use crate::agent::staging::user::{self, WorkingDir, io_error};
 use crate::data::checkpoint_dir::{Listing, open};
-use crate::data::results;
+use crate::data::{curves::history, results};
 use drigs_client::api::blob::ChunkStore;
 use drigs_client::blob::{self, Dir, Entry, Extractor, Kind, Limits, Sink, Tree};
 use drigs_core::model::{Collect as _, TreeRef};
@@ -60,10 +60,16 @@ impl Output {
             (Output::Artifacts, Some(path), _) if !plan.artifacts.is_empty() => {
                 list_artifacts(plan, path).map(Some)
             }
-            (Output::Results, _, Some(file)) if file.is_file() => {
+            (Output::Results, _, Some(file)) => {
+                let names = [results::FILE, history::FILE].into_iter();
+                let names = Vec::from_iter(
+                    names.filter(|it| file.with_file_name(it).is_file()).map(PathBuf::from),
+                );
+                if names.is_empty() {
+                    return Ok(None);
+                }
                 let dir = user::open_dir(&file.with_file_name(""))?;
-                let listing = Listing::read_below(&dir, vec![results::FILE.into()])
-                    .map_err(io_error("read", file))?;
+                let listing = Listing::read_below(&dir, names).map_err(io_error("read", file))?;
                 Ok(Some((dir, listing)))
             }
             (Output::Artifacts | Output::Results, ..) => Ok(None),

@@ -8,21 +8,26 @@ use std::{
 
 use crate::agent::{driver::path_text, staging::plan::Plan};
 use crate::data::attempt_dir::{AttemptDir, create_private, given::GivenFiles};
+use crate::data::curves::history::{self, History};
 use drigs_client::blob::output::Origin;
 
 /// Only an attempt that continues another has this file.
 const FILE: &str = "origin.json";
 
 pub fn write(dir: &Path, origin: &Origin) -> io::Result<()> {
+    if !origin.log_history.is_empty() {
+        create_private(&dir.join(history::FILE))?.write_all(origin.log_history.as_bytes())?;
+    }
     create_private(&dir.join(FILE))?.write_all(&serde_json::to_vec(origin)?)
 }
 
 /// Returns the origin of the attempt's private working directory, without its deletions.
 pub fn read(dir: &AttemptDir, plan: &Plan, given: &GivenFiles) -> Origin {
-    dir.read_record(FILE).unwrap_or_else(|| Origin {
+    let origin = dir.read_record(FILE).unwrap_or_else(|| Origin {
         path: plan.working_dir.as_deref().map(path_text).unwrap_or_default(),
         uploaded_at: (!given.given_at.is_zero()).then(|| SystemTime::UNIX_EPOCH + given.given_at),
         inputs: plan.inputs.clone(),
         ..Origin::default()
-    })
+    });
+    Origin { log_history: History::read(dir).encode(), ..origin }
 }

@@ -1,0 +1,119 @@
+//! Where on the worker a task's logs can be.
+//!
+//! A *private* directory is one that DRIGS has made for the task, so only the task writes there. Any other is *shared*.
+
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
+
+use crate::data::attempt_dir::{AttemptDir, Launch};
+use crate::data::settings::setup::{LogSettings, SETUP_LOCK};
+
+/// The start of a path in the checkpoint directory, in `--results` and in the names of logs.
+const CHECKPOINT_DIR: &str = "$DRIGS_CHECKPOINT_DIR";
+
+pub struct Places {
+    /// The pattern of `--results`.
+    pub named: Option<String>,
+    /// The working directory, unless it exists only inside a container.
+    pub base: Option<PathBuf>,
+    checkpoint_dir: Option<PathBuf>,
+    private: Vec<PathBuf>,
+    /// Whether an earlier attempt may have left logs.
+    pub continues: bool,
+    pub is_contained: bool,
+    /// Only one node reports that a log is missing, because usually only one writes it.
+    pub is_first_node: bool,
+    /// The Unix time of the attempt's start, by the clock that dates files.
+    pub started_at: Duration,
+    /// The file that gets its content when the job's setup has succeeded.
+    setup_lock: Option<PathBuf>,
+}
+
+impl Places {
+    /// Call it as the job's user. `dir` must have an absolute path. Blocks.
+    pub fn of(
+        launch: &Launch,
+        settings: &LogSettings,
+        dir: &AttemptDir,
+        started_at: Duration,
+    ) -> Places {
+        let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let files = Some(dir.files()).filter(|it| it.is_dir()).map(|it| real(&it));
+        let base = files.or_else(|| match launch.is_contained() {
+            true => settings.working_dir.as_deref().map(real),
+            false => {
+                let preferred = launch.preferred_dir.as_ref().filter(|it| Path::new(it).is_dir());
+                Some(real(preferred.unwrap_or(&launch.working_dir).as_ref()))
+            }
+        });
+        let checkpoint_dir = launch.checkpoints.as_ref().and_then(|it| it.outside.as_ref());
+        let checkpoint_dir = checkpoint_dir.map(|it| base.clone().unwrap_or_default().join(it));
+        // A container could have replaced a directory inside another with a link.
+        let checkpoint_dir = checkpoint_dir.map(|it| {
+            if launch.is_contained() && !settings.owns_checkpoint_dir { it } else { real(&it) }
+        });
+        let own_checkpoints = checkpoint_dir.clone().filter(|_| settings.owns_checkpoint_dir);
+        let setup =
+            launch.setup.as_ref().filter(|it| it.environment.is_some() || it.command.is_some());
+        Places {
+            named: settings.named.clone(),
+            base,
+            checkpoint_dir,
+            private: dir.own_dirs().map(|it| real(&it)).chain(own_checkpoints).collect(),
+            continues: settings.continues,
+            is_contained: launch.is_contained(),
+            is_first_node: !launch.is_standby() && launch.portion.is_none_or(|it| it.node == 0),
+            started_at,
+            setup_lock: setup.map(|_| dir.path().join(SETUP_LOCK)),
+        }
+    }
+
+    /// Returns the working directory and the checkpoint directory.
+    pub fn dirs(&self) -> impl Iterator<Item = &PathBuf> {
+        self.base.iter().chain(&self.checkpoint_dir)
+    }
+
+    /// Returns the pattern of `--results`, with the directory to which it is relative.
+    pub fn pattern(&self) -> Option<(&Path, &Path)> {
+        let pattern = Path::new(self.named.as_ref()?);
+        match pattern.strip_prefix(CHECKPOINT_DIR) {
+            Ok(below) => Some((self.checkpoint_dir.as_ref()?, below)),
+            Err(_) => Some((self.base.as_ref()?, pattern)),
+        }
+    }
+
+    pub fn is_private(&self, path: &Path) -> bool {
+        self.private.iter().any(|it| path.starts_with(it))
+    }
+
+    /// Whether an earlier attempt has left a file that exists before the command starts. `restored` has those in the working directory.
+    pub fn is_restored(&self, path: &Path, restored: &BTreeSet<PathBuf>) -> bool {
+        let below = self
+            .base
+            .as_ref()
+            .filter(|it| self.is_private(it))
+            .and_then(|it| path.strip_prefix(it).ok());
+        self.continues && below.map_or(self.is_private(path), |it| restored.contains(it))
+    }
+
+    /// Returns a path as users know it. That of a private file is the same in every attempt.
+    pub fn name_of(&self, path: &Path) -> PathBuf {
+        let below = |dir: &Option<PathBuf>| path.strip_prefix(dir.as_ref()?).ok();
+        let in_checkpoints =
+            || below(&self.checkpoint_dir).map(|it| Path::new(CHECKPOINT_DIR).join(it));
+        below(&self.base)
+            .map(Path::to_owned)
+            .or_else(in_checkpoints)
+            .unwrap_or_else(|| path.to_owned())
+    }
+
+    /// Returns the Unix time from which files come from the command, or nothing during the setup.
+    pub fn command_start(&self) -> Option<Duration> {
+        let Some(lock) = &self.setup_lock else { return Some(self.started_at) };
+        let modified = lock.metadata().ok().filter(|it| it.len() > 0)?.modified().ok()?;
+        modified.duration_since(SystemTime::UNIX_EPOCH).ok()
+    }
+}

@@ -1,0 +1,160 @@
+//! Decides whether the task has written an event file in a directory that others can write too.
+//!
+//! Linux records no file's writer, so this needs one of two proofs. TensorFlow and tensorboardX keep the file open, which `/proc` shows.
+//! PyTorch opens it only for each write, but records the time, the machine and its process id in the file's name.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use super::search::{Inode, inode, is_event_file};
+use crate::system::{
+    clock::{CLOCK_TICK, booted_at, wall_clock},
+    process::Process,
+    sys::ticks_per_second,
+};
+
+/// Number of processes and of open files that are remembered.
+const MAX_REMEMBERED: usize = 10_000;
+const MAX_WORKING_DIRS: usize = 16;
+
+pub struct Writers {
+    /// The machine's name, if the task's process ids and paths are the machine's. In a container, they need not be.
+    host: Option<String>,
+    /// For each process, the Unix times of its start and of the first sample after its end.
+    lifetimes: BTreeMap<Process, (u64, Option<u64>)>,
+    opened: BTreeSet<Inode>,
+    /// The paths of the files in `opened`, until they are taken.
+    pub new_files: Vec<PathBuf>,
+    /// The working directories of the task's processes.
+    pub dirs: BTreeSet<PathBuf>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Own,
+    Foreign,
+    Unknown,
+}
+
+impl Writers {
+    pub fn new(host: Option<String>) -> Writers {
+        let (lifetimes, opened, new_files, dirs) = Default::default();
+        Writers { host, lifetimes, opened, new_files, dirs }
+    }
+
+    /// Records the task's `processes`, and what they have open.
+    pub fn sample(&mut self, processes: &[Process]) {
+        // The two clocks are read one after the other, so the boot is dated a little early.
+        let boot =
+            Duration::from_millis(booted_at().max(0).unsigned_abs()).saturating_sub(CLOCK_TICK);
+        self.record(processes, boot, wall_clock().0 / 1000);
+        for dir in processes.iter().map(|it| it.proc_dir()) {
+            let working_dir = fs::read_link(dir.join("cwd")).ok();
+            let has_room = self.host.is_some() && self.dirs.len() < MAX_WORKING_DIRS;
+            self.dirs.extend(working_dir.filter(|_| has_room));
+            for entry in fs::read_dir(dir.join("fd")).into_iter().flatten().flatten() {
+                // The link's permissions show how the file is open.
+                if let Ok(path) = fs::read_link(entry.path())
+                    && path.file_name().is_some_and(is_event_file)
+                    && entry.metadata().is_ok_and(|it| it.mode() & 0o200 != 0)
+                    && let Ok(file) = fs::metadata(entry.path())
+                    // The descriptor may have been reused meanwhile.
+                    && fs::read_link(entry.path()).is_ok_and(|it| it == path)
+                    && self.opened.len() < MAX_REMEMBERED
+                    && self.opened.insert(inode(&file))
+                {
+                    self.new_files.extend(self.host.as_ref().map(|_| path));
+                }
+            }
+        }
+    }
+
+    pub fn judge(&self, path: &Path, file: Inode) -> Verdict {
+        if self.opened.contains(&file) {
+            return Verdict::Own;
+        }
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let stamp = name.strip_prefix("events.out.tfevents.").and_then(|it| it.split_once('.'));
+        let Some(((time, rest), host)) = stamp.zip(self.host.as_deref()) else {
+            return Verdict::Unknown;
+        };
+        let Some((time, rest)) = time.parse::<u64>().ok().zip(rest.strip_prefix(host)) else {
+            return Verdict::Unknown;
+        };
+        let pid = rest.strip_prefix('.').and_then(|it| it.split_once('.')?.0.parse().ok());
+        let Some(pid) = pid else { return Verdict::Unknown };
+        let mut lifetimes =
+            self.lifetimes.range(Process { pid, start: 0 }..=Process { pid, start: u64::MAX });
+        match lifetimes.any(|(_, (from, to))| (*from..=to.unwrap_or(u64::MAX)).contains(&time)) {
+            true => Verdict::Own,
+            false => Verdict::Foreign,
+        }
+    }
+
+    /// `boot` and `now` are Unix times.
+    fn record(&mut self, processes: &[Process], boot: Duration, now: u64) {
+        for (process, (_, to)) in &mut self.lifetimes {
+            *to = if processes.contains(process) { None } else { to.or(Some(now)) };
+        }
+        for process in processes {
+            let start = boot + Duration::from_millis(process.start * 1000 / ticks_per_second());
+            self.lifetimes.entry(*process).or_insert((start.as_secs(), None));
+        }
+        if self.lifetimes.len() > MAX_REMEMBERED {
+            self.lifetimes.retain(|_, (_, to)| to.is_none_or(|it| it + 600 > now));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Trackers took up the files of earlier and parallel runs (tensorflow/tensorboard#544, tensorflow/tensorboard#2942).
+    #[test]
+    fn a_name_proves_the_writer_only_with_the_machine_and_a_process_of_that_time() {
+        let mut writers = Writers::new(Some(String::from("gpu1.lab")));
+        let process = |pid| Process { pid, start: 1 };
+        // A sample can miss a process.
+        for (pids, now) in [(&[8][..], 101), (&[7, 8], 102), (&[7], 110)] {
+            let processes = Vec::from_iter(pids.iter().copied().map(process));
+            writers.record(&processes, Duration::from_secs(100), now);
+        }
+        for (name, verdict) in [
+            ("100.gpu1.lab.7.0", Verdict::Own),
+            ("900.gpu1.lab.7.1.v2", Verdict::Own),
+            ("105.gpu1.lab.8.0", Verdict::Own),
+            ("111.gpu1.lab.8.0", Verdict::Foreign),
+            ("99.gpu1.lab.7.0", Verdict::Foreign),
+            ("105.gpu1.lab.77.0", Verdict::Foreign),
+            ("105.gpu1.lab2.7.0", Verdict::Unknown),
+            ("105.gpu2.lab.7.0", Verdict::Unknown),
+            ("105.gpu1.lab", Verdict::Unknown),
+            ("105.gpu1.lab.7", Verdict::Unknown),
+        ] {
+            assert_eq!(
+                writers.judge(format!("a/events.out.tfevents.{name}").as_ref(), (1, 1)),
+                verdict,
+                "{name}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_a_file_that_is_open_for_writing_counts() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = ["written.tfevents", "read.tfevents"].map(|it| dir.path().join(it));
+        fs::write(&paths[1], "").unwrap();
+        let files = [fs::File::create(&paths[0]).unwrap(), fs::File::open(&paths[1]).unwrap()];
+        let mut writers = Writers::new(None);
+        writers.sample(&[Process::current().unwrap()]);
+        let verdicts =
+            [0, 1].map(|at| writers.judge(&paths[at], inode(&files[at].metadata().unwrap())));
+        assert_eq!(verdicts, [Verdict::Own, Verdict::Unknown]);
+    }
+}
