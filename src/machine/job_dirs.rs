@@ -12,19 +12,9 @@ use std::{
 use anyhow::{Context as _, ensure};
 
 use crate::{is_root, layout::Layout, records::Env};
+use drigs_worker::system::file_system::is_on_network;
 use drigs_worker::system::other_disk::{self, HOMES_VARIABLE, TEMP_VARIABLE};
 
-/// The `f_type` of NFS, SMB2, CIFS, FUSE, Lustre, Ceph, GPFS and BeeGFS (statfs(2), and the sources of the last four).
-const NETWORK_FILE_SYSTEMS: [u32; 8] = [
-    0x6969,
-    0xfe53_4d42,
-    0xff53_4d42,
-    0x6573_5546,
-    0x0bd0_0bd0,
-    0x00c3_6400,
-    0x4750_4653,
-    0x1983_0326,
-];
 /// `systemd-tmpfiles` spares a locked directory, but would delete an old link to it.
 const TMPFILES: (&str, &str) = ("/run/tmpfiles.d/drigs.conf", "x /tmp/drigs-tmp-*\n");
 
@@ -78,9 +68,7 @@ fn is_chosen(layout: &Layout) -> bool {
         }
         false => layout.personal_host().is_some(),
     };
-    !is_default
-        && rustix::fs::statfs(&layout.root)
-            .is_ok_and(|it| !NETWORK_FILE_SYSTEMS.contains(&(it.f_type as u32)))
+    !is_default && rustix::fs::statfs(&layout.root).is_ok_and(|it| !is_on_network(&it))
 }
 
 fn mount(layout: &Layout, target: &Path) -> anyhow::Result<()> {

@@ -6,6 +6,7 @@ pub mod clock;
 pub(crate) mod descriptors;
 pub mod docker;
 pub mod env;
+pub mod file_system;
 pub(crate) mod files;
 pub mod gpu;
 pub(crate) mod logind;

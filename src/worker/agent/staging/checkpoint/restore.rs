@@ -18,7 +18,10 @@ use super::{
     manifest::{self, Location, Manifest},
 };
 use crate::data::checkpoint_dir::{self, Integrity, LATEST, Listing, names::step, open};
-use crate::{agent::staging::user::io_error, system::clock::CLOCK_TICK};
+use crate::{
+    agent::staging::user::io_error,
+    system::{clock::CLOCK_TICK, file_system},
+};
 use drigs_client::api::blob::ChunkStore;
 use drigs_client::blob::{self, Dir, Entry, Extractor, Kind, Limits, Sink, Tree};
 use drigs_core::model::{Collect as _, TreeRef};
@@ -117,18 +120,7 @@ pub async fn restore(
 
 /// Whether other machines can see `dir`.
 fn is_on_network(dir: &Dir) -> bool {
-    // NFS, SMB, SMB2, CephFS, Lustre, GPFS, BeeGFS and FUSE; see statfs(2).
-    const TYPES: [u32; 8] = [
-        0x6969,
-        0xff53_4d42,
-        0xfe53_4d42,
-        0x00c3_6400,
-        0x0bd0_0bd0,
-        0x4750_4653,
-        0x1983_0326,
-        0x6573_5546,
-    ];
-    rustix::fs::fstatfs(dir).is_ok_and(|it| TYPES.contains(&(it.f_type as u32)))
+    rustix::fs::fstatfs(dir).is_ok_and(|it| file_system::is_on_network(&it))
 }
 
 fn notices(manifests: &[Manifest], setup: &Setup) -> Vec<String> {
