@@ -1,6 +1,7 @@
 """A job's program that writes TensorBoard scalars without TensorBoard: `event_writer.py DIR VALUE STEP...`.
 
 With OPEN=1 it keeps the file open, as tensorboardX does. Otherwise it behaves like PyTorch. It ends when the file $UNTIL exists.
+$SHIFT is added to the times of its events.
 """
 
 import os
@@ -32,7 +33,7 @@ def field(number, data):
 def record(tag, step, value):
     """Returns the record of a scalar, or of an image if `value` is bytes."""
     content = field(4, field(4, value)) if isinstance(value, bytes) else struct.pack("<Bf", 21, value)
-    event = struct.pack("<BdB", 9, time.time(), 16) + varint(step) + field(5, field(1, field(1, tag.encode()) + content))
+    event = struct.pack("<BdB", 9, time.time() + float(os.environ.get("SHIFT", 0)), 16) + varint(step) + field(5, field(1, field(1, tag.encode()) + content))
     length = struct.pack("<Q", len(event))
     return length + checksum(length) + event + checksum(event)
 

@@ -50,10 +50,10 @@ class Logs(LogTest):
         return path, f"/var/tmp/{path.name}"
 
     def test_scalars_are_live_and_masked_and_uploaded_ones_do_not_count(self) -> None:
-        subprocess.run(f"{WRITE} runs/old 9 1 2; {WRITE} moved 9 1 2", shell=True, cwd=self.dir, check=True)
+        subprocess.run(f"{WRITE} runs/old 9 1 2; SHIFT=-2 {WRITE} moved 9 1 2", shell=True, cwd=self.dir, check=True)
         shared, seen = self.shared_dir()
         self.cluster.drigs("secret", "set", "KEY", input="hunter22")
-        script = f"mv moved runs; {WRITE} runs/new/train 1 1 2; {WRITE} runs/new/val 2 2; TAG=$KEY UNTIL={seen}/end {WRITE} x 3 1"
+        script = f"cp -r moved copied; mv moved runs; {WRITE} runs/new/train 1 1 2; {WRITE} runs/new/val 2 2; TAG=$KEY UNTIL={seen}/end {WRITE} x 3 1"
         job = self.submit(script, "--files", ".", "--secret", "KEY", "--setup", f"{WRITE} downloaded 9 1 2; sleep 0.1")
         curves = {"********": [(1, 3)], "train/loss": [(1, 1), (2, 1)], "val/loss": [(2, 2)]}
         wait_for("live curves", lambda: self.curves(job) == curves)
@@ -88,6 +88,41 @@ class Logs(LogTest):
         script = "sleep 0.3; mkdir -p copy; ln runs/3/* copy/1.tfevents; touch copy/*"
         self.assertIn("did not see which process wrote it", self.results(self.finish(script, *flags))[1])
         self.assertEqual(self.curves(self.finish("touch copy/*", *flags, "--results", "copy/*")), expected[2])
+
+    def test_a_file_with_an_unknown_or_second_writer_gives_a_warning(self) -> None:
+        """tensorboardX opens the file of `add_hparams` only briefly, and names its files by the second."""
+        shared, seen = self.shared_dir()
+        script = "exec 3>>same.tfevents; cat $n/* >&3; until [ -e end ]; do sleep 0.1; done"
+        subprocess.run(f"for n in 1 2; do SHIFT=3600 {WRITE} $n $n 1 2; mv $n/* $n/x; done", shell=True, cwd=shared, check=True)
+        job = self.submit(script, "--chdir", seen, "--sweep", "n=1,2")
+        for task in f"{job}.0", f"{job}.1":
+            self.cluster.wait_for_output(task, "`same.tfevents` is not read, because another program writes it too")
+        (shared / "end").touch()
+        self.cluster.drigs("wait", job)
+        self.assertEqual([self.results(f"{job}.{it}")[0] for it in (0, 1)], [{}, {}])
+        job = self.submit(f"{WRITE} runs 1 1 2 & cp 1/x runs.tfevents; wait", "--chdir", seen, "-e", "UNTIL=later")
+        wait_for("the curve", lambda: self.curves(job))
+        (shared / "later").touch()
+        self.cluster.drigs("wait", job)
+        self.assertEqual(self.results(job)[0], {"loss": "1.0"})
+        self.assertIn("`runs.tfevents` was not read", self.results(job)[1])
+
+    def test_a_log_that_is_copied_or_deleted_at_the_end_counts_once_and_whole(self) -> None:
+        for end in "cp -r runs final", "cp -r runs final; rm -r runs", "rm -r runs", "mv runs $TMPDIR":
+            with self.subTest(end):
+                shared, seen = self.shared_dir()
+                script = f"{WRITE} runs 1 1; until [ -e {seen}/end ]; do sleep 0.1; done; {WRITE} .git 2 2; cat .git/* >>$(echo runs/*)"
+                job = self.submit(f"{script}; {end}", "--files", ".")
+                wait_for("the curve", lambda job=job: self.curves(job))
+                (shared / "end").touch()
+                self.cluster.drigs("wait", job)
+                self.assertEqual((self.curves(job), self.results(job)), ({"loss": [(1, 1), (2, 2)]}, ({"loss": "2.0"}, None)))
+                shutil.rmtree(shared)
+
+    def test_a_log_of_sentences_and_a_recursive_wildcard_are_not_accepted_in_silence(self) -> None:
+        job = self.finish("printf 'Epoch 1, loss 0.9\\nEpoch 2, loss 0.4\\n' >log", "--files", ".", "--results", "log")
+        self.assertEqual(self.results(job)[1], "`log` (--results) has no numbers")
+        self.assertIn("one `*` for each level", self.cluster.error("submit", "--results", "runs/**/log", "--", "true"))
 
     def test_each_step_appears_once_after_two_resumes(self) -> None:
         """tensorflow/tensorboard#3732 and #4055. Each run writes to a new directory, as Lightning does."""
@@ -143,7 +178,7 @@ class Container(LogTest):
 
     def test_scalars_are_read_and_a_link_does_not_lead_to_the_machines_files(self) -> None:
         self.cluster.wait_for_worker(add_docker_worker(self.cluster))
-        subprocess.run(f"{WRITE} . 1 1 2; mv events.* recorded", shell=True, cwd=self.dir, check=True)
+        subprocess.run(f"SHIFT=3600 {WRITE} . 1 1 2; mv events.* recorded", shell=True, cwd=self.dir, check=True)
         flags = ["--container", "small", "--files", "."]
         self.assertEqual(self.curves(self.finish("cat recorded >new.tfevents", *flags)), {"loss": [(1, 1), (2, 1)]})
         values, error = self.results(self.finish("ln -s /etc/passwd log", *flags, "--results", "log"))

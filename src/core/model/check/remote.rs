@@ -71,6 +71,12 @@ impl JobSpec {
                 "in a container, the path must be relative to the working directory; set that with --chdir",
             );
         }
+        if path.contains("**") {
+            return invalid(
+                "results",
+                "`**` is not supported; write one `*` for each level of directories",
+            );
+        }
         check_relative_path("results", path.strip_prefix('/').unwrap_or(path))
     }
 

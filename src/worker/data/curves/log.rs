@@ -80,6 +80,8 @@ struct State {
     /// The attempt and the end of each earlier section.
     ends: Vec<(usize, u64)>,
     sections: BTreeMap<usize, Section>,
+    /// The Unix time of the first event.
+    began_at: Option<f64>,
     rows: u64,
     lines: u64,
     is_in_long_line: bool,
@@ -145,6 +147,11 @@ impl Log {
     /// Returns the number of bytes that have been read.
     pub fn offset(&self) -> u64 {
         self.state.offset
+    }
+
+    /// Returns the Unix time of an event file's first event, which a copy of the file has too.
+    pub fn began_at(&self) -> Option<f64> {
+        self.state.began_at
     }
 
     pub fn is_events(&self) -> bool {
@@ -243,6 +250,7 @@ impl State {
             match reader.record(at, part.end)? {
                 Record::Event(event, next) => {
                     let (time, step) = (event.time, event.step as f64);
+                    self.began_at.get_or_insert(time);
                     let section = self.sections.entry(part.attempt).or_default();
                     if event.is_restart {
                         section.restart_at(time, step);

@@ -20,6 +20,7 @@ pub struct Summary {
     /// The last value of each name.
     pub values: BTreeMap<String, String>,
     pub lacks_values: bool,
+    pub has_numbers: bool,
     /// Its error names only the limits, not the [problems](Log::problem) of the logs.
     pub curves: TaskCurves,
 }
@@ -72,6 +73,7 @@ pub fn summarize(logs: &[(&Path, &Log)], continues: bool) -> Summary {
     Summary {
         values: values.into_iter().filter_map(|(name, it)| Some((name, it?))).into_map(),
         lacks_values: sections.iter().any(|it| it.2.lacks_values),
+        has_numbers: sections.iter().any(|it| !it.2.curves.is_empty()),
         curves: choose(joined, &sections),
     }
 }

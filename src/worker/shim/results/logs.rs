@@ -1,6 +1,4 @@
 //! The set of a task's logs besides its results file. Everything here blocks, and runs as the job's user.
-//!
-//! No file stays open. On NFS, that would keep the job from deleting its directory.
 
 use std::{
     cmp::Reverse,
@@ -15,6 +13,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use rustix::fs::fstatfs;
+
 use super::{
     places::Places,
     search::{self, Inode, Search, inode},
@@ -25,10 +25,12 @@ use crate::data::curves::{
     log::{Kind, Log, Reading, Writer},
     summary::{Summary, summarize},
 };
-use crate::system::sys::error_text;
+use crate::system::{file_system::is_on_network, sys::error_text};
 use drigs_core::model::{Collect as _, Sort as _};
 
 const MAX_LOGS: usize = 2000;
+/// Maximum number of logs that [stay open](Entry::file).
+const MAX_OPEN: usize = 500;
 /// How far a file server's clock may be behind.
 const CLOCK_SKEW: Duration = Duration::from_secs(3600);
 
@@ -47,6 +49,8 @@ pub struct Logs {
     stale: BTreeMap<PathBuf, Version>,
     /// The directories that `--results` matches.
     named_dirs: Vec<PathBuf>,
+    /// The name of an event file that another program has written too.
+    mixed: Option<PathBuf>,
     has_too_many: bool,
     has_changed: bool,
 }
@@ -56,8 +60,14 @@ struct Entry {
     name: PathBuf,
     inode: Inode,
     log: Log,
+    /// Whether the file counts even if its events are older than the command.
+    may_be_old: bool,
+    /// Lets the last values be read after the job has deleted the log. On NFS, an open file would keep it from deleting the directory.
+    file: Option<File>,
     /// The version that was last read to its end.
     read: Option<Version>,
+    /// Whether it was read to its end after its deletion.
+    is_finished: bool,
     error: Option<String>,
 }
 
@@ -74,6 +84,7 @@ impl Logs {
             undecided: BTreeMap::new(),
             stale: BTreeMap::new(),
             named_dirs: Vec::new(),
+            mixed: None,
             has_too_many: false,
             has_changed: false,
         }
@@ -92,7 +103,8 @@ impl Logs {
         found.retain(|(path, kind)| *kind == Kind::Named || is_restored(path));
         let (mut marks, mut own) = (Marks::new(), Vec::new());
         for (path, kind) in found {
-            let Ok((file, metadata)) = open(&self.places, &path) else { continue };
+            let Ok(file) = open(&self.places, &path) else { continue };
+            let Ok(metadata) = file.metadata() else { continue };
             marks.extend(Mark::at_end(&file).ok().map(|it| (self.key_of(&path), it)));
             match is_restored(&path) {
                 true => own.push((path, kind, inode(&metadata))),
@@ -101,11 +113,12 @@ impl Logs {
         }
         self.history.add(marks.clone());
         own.into_iter().for_each(|(path, kind, inode)| self.add(path, kind, inode));
+        self.entries.values_mut().for_each(|it| it.may_be_old = true);
         marks
     }
 
-    /// Looks for new logs.
-    pub fn discover(&mut self, deadline: Instant) {
+    /// Looks for new logs of the task of `shim`.
+    pub fn discover(&mut self, shim: i32, deadline: Instant) {
         let Some(since) = self.places.command_start() else { return };
         for path in self.named_files() {
             let Ok(metadata) = path.metadata() else { continue };
@@ -130,6 +143,13 @@ impl Logs {
                 self.undecided.insert(path, inode(&metadata));
             }
         }
+        let lacks_proof = |path: &PathBuf| {
+            !self.places.is_private(path) && self.writers.judge_name(path) == Verdict::Unknown
+        };
+        let found = self.entries.iter().filter(|(_, it)| !it.may_be_old).map(|it| it.0);
+        if found.chain(self.undecided.keys()).any(lacks_proof) {
+            self.writers.sample_others(shim);
+        }
     }
 
     /// Reads what is new in the logs. Returns whether it finished before the deadline.
@@ -142,28 +162,40 @@ impl Logs {
         self.adopt();
         let budget = self.entries.values().map(|it| it.log.budget()).sum();
         let mut reading = Reading { mask, writer, deadline, budget, has_document: false };
-        let mut all = Vec::from_iter(
-            self.entries
-                .iter_mut()
-                .map(|(path, it)| (path.metadata().ok().map(|it| version(&it)), path, it)),
-        );
+        let mut open_files = self.entries.values().filter(|it| it.file.is_some()).count();
+        let mut all = Vec::from_iter(self.entries.iter_mut().map(|(path, it)| {
+            (path.metadata().ok().or_else(|| it.file.as_ref()?.metadata().ok()), path, it)
+        }));
         // The newest document replaces the others.
-        all.order_by_key(|(now, _, entry)| Reverse(now.or(entry.read).map(|it| (it.2, it.3))));
+        all.order_by_key(|(now, _, entry)| {
+            Reverse(now.as_ref().map(version).or(entry.read).map(|it| (it.2, it.3)))
+        });
         let mut is_complete = true;
         for (now, path, entry) in all {
             if reading.has_document && entry.log.is_document() && entry.log.rows() > 0 {
                 self.has_changed = true;
                 entry.log.clear();
             }
-            // A deleted log keeps its values.
-            if now.is_some() && (now != entry.read || writer != Writer::Running) {
-                self.has_changed = true;
-                let result =
-                    open(&self.places, path).and_then(|it| entry.log.read(&it.0, &mut reading));
-                is_complete &= !matches!(result, Ok(false));
-                entry.read = now.filter(|_| matches!(result, Ok(true)));
-                let error = result.err().filter(|it| it.kind() != io::ErrorKind::NotFound);
-                entry.error = error.map(|it| format!("cannot be read: {}", error_text(&it)));
+            match now {
+                Some(now)
+                    if entry.read == Some(version(&now))
+                        && now.nlink() > 0
+                        && writer == Writer::Running => {}
+                Some(now) => {
+                    self.has_changed = true;
+                    open_files -= usize::from(entry.file.is_some());
+                    is_complete &= entry.update(open(&self.places, path), &now, &mut reading);
+                    entry.file.take_if(|_| open_files == MAX_OPEN);
+                    open_files += usize::from(entry.file.is_some());
+                }
+                // A deleted log keeps its values.
+                None if entry.is_finished || entry.log.is_document() => {}
+                None => {
+                    entry.read = None;
+                    entry.error = Some(String::from(
+                        "was deleted or moved, so its last values may be missing",
+                    ));
+                }
             }
             reading.has_document |= entry.log.is_document() && entry.log.rows() > 0;
         }
@@ -173,10 +205,10 @@ impl Logs {
     /// Returns the task's values and curves, if they may have changed since the last call.
     pub fn take_summary(&mut self, mask: &dyn Fn(String) -> String) -> Option<Summary> {
         std::mem::take(&mut self.has_changed).then(|| {
+            let counted = self.counted();
             let names =
-                Vec::from_iter(self.entries.values().map(|it| mask(it.name.display().to_string())));
-            let logs =
-                names.iter().zip(self.entries.values()).map(|(name, it)| (name.as_ref(), &it.log));
+                Vec::from_iter(counted.iter().map(|it| mask(it.name.display().to_string())));
+            let logs = names.iter().zip(counted).map(|(name, it)| (name.as_ref(), &it.log));
             summarize(&Vec::from_iter(logs), self.places.continues)
         })
     }
@@ -185,29 +217,32 @@ impl Logs {
     pub fn problem(&self) -> Option<String> {
         let too_many =
             self.has_too_many.then(|| format!("only the first {MAX_LOGS} logs are read"));
-        too_many.or(self.entries.values().find_map(|it| {
+        let mixed = self.mixed.as_ref().map(|it| {
+            format!("`{}` is not read, because another program writes it too; give each task its own directory, or submit with --project", it.display())
+        });
+        too_many.or(mixed).or(self.counted().into_iter().find_map(|it| {
             Some(format!("`{}` {}", it.name.display(), it.error.as_deref().or(it.log.problem())?))
         }))
     }
 
-    /// Returns why a task that has no values may have been expected to have some.
-    pub fn absence(&self, writer: Writer) -> Option<String> {
-        let since = self.places.command_start().filter(|_| self.places.is_first_node)?;
-        let is_unknown = |(path, inode): &(&PathBuf, &Inode)| {
+    /// Returns a warning about a new event file whose writer is not known.
+    pub fn unattributed(&self) -> Option<String> {
+        let since = self.places.command_start()?;
+        let (path, _) = self.undecided.iter().find(|(path, inode)| {
             self.writers.judge(path, **inode) == Verdict::Unknown
                 && path.metadata().is_ok_and(|it| time(&it) >= since)
-        };
-        if writer != Writer::Running
-            && self.entries.is_empty()
-            && let Some((path, _)) = self.undecided.iter().find(is_unknown)
-        {
-            return Some(format!(
-                "`{}` was not read, because the worker did not see which process wrote it; if this task did, name the file with --results, or submit with --project",
-                self.places.name_of(path).display()
-            ));
-        }
+        })?;
+        Some(format!(
+            "`{}` was not read, because the worker did not see which process wrote it; if this task did, name the file with --results, or submit with --project",
+            self.places.name_of(path).display()
+        ))
+    }
+
+    /// Explains why the log that `--results` names has given no number.
+    pub fn absence(&self, writer: Writer) -> Option<String> {
+        self.places.command_start().filter(|_| self.places.is_first_node)?;
         let problem = match (&self.places.base, self.entries.is_empty()) {
-            _ if !self.entries.is_empty() => "has no values",
+            _ if !self.entries.is_empty() => "has no numbers",
             (None, _) => {
                 "is in a directory that exists only inside the container; mount it with --volume"
             }
@@ -220,7 +255,23 @@ impl Logs {
         Some(format!("`{}` (--results) {problem}{suffix}", self.places.named.as_ref()?))
     }
 
-    /// Adds the event files whose writer has turned out to be the task.
+    /// Returns the logs without the event files that the task has only copied or downloaded.
+    fn counted(&self) -> Vec<&Entry> {
+        // TensorFlow dates its first event in whole seconds.
+        let since = self.places.command_start().unwrap_or_default().as_secs() as f64;
+        let is_old = |it: &Entry| !it.may_be_old && it.log.began_at().is_some_and(|at| at < since);
+        let mut all = Vec::from_iter(self.entries.values().filter(|it| !is_old(it)));
+        // Of the copies of one file, the longest counts.
+        all.order_by_key(|it| (Reverse(it.log.offset()), !it.may_be_old));
+        let mut seen = BTreeSet::new();
+        all.retain(|it| {
+            it.log.began_at().is_none_or(|at| seen.insert((it.name.file_name(), at.to_bits())))
+        });
+        all.order_by(|a, b| a.name.cmp(&b.name));
+        all
+    }
+
+    /// Adds the event files whose writer has turned out to be the task, and removes those that have another writer too.
     fn adopt(&mut self) {
         for path in std::mem::take(&mut self.writers.new_files) {
             if self.places.named.is_none() && !self.places.is_private(&path) {
@@ -230,9 +281,17 @@ impl Logs {
         for (path, file) in std::mem::take(&mut self.undecided) {
             match self.writers.judge(&path, file) {
                 Verdict::Own => self.add(path, Kind::Events, file),
+                Verdict::Mixed => self.mixed = Some(self.places.name_of(&path)),
                 Verdict::Foreign | Verdict::Unknown => _ = self.undecided.insert(path, file),
             }
         }
+        self.entries.retain(|path, it| {
+            let is_mixed = !it.may_be_old && self.writers.judge(path, it.inode) == Verdict::Mixed;
+            if is_mixed {
+                (self.mixed, self.has_changed) = (Some(it.name.clone()), true);
+            }
+            !is_mixed
+        });
     }
 
     fn add(&mut self, path: PathBuf, kind: Kind, file: Inode) {
@@ -257,7 +316,12 @@ impl Logs {
         if self.entries.len() < MAX_LOGS {
             let log = Log::new(kind, self.history.of(&self.key_of(&path)));
             let name = self.places.name_of(&path);
-            self.entries.insert(path, Entry { name, inode: file, log, read: None, error: None });
+            let (may_be_old, inode) = (kind == Kind::Named, file);
+            let (file, read, is_finished, error) = Default::default();
+            self.entries.insert(
+                path,
+                Entry { name, inode, log, may_be_old, file, read, is_finished, error },
+            );
         }
     }
 
@@ -289,8 +353,34 @@ impl Logs {
     }
 }
 
+impl Entry {
+    /// Reads the file that is at the log's path, or else the one that was. Returns whether it finished before the deadline.
+    fn update(
+        &mut self,
+        opened: io::Result<File>,
+        now: &Metadata,
+        reading: &mut Reading<'_>,
+    ) -> bool {
+        let file = match (opened, self.file.take()) {
+            (Err(error), Some(file)) if error.kind() == io::ErrorKind::NotFound => Ok(file),
+            (opened, _) => opened,
+        };
+        let result = file.and_then(|file| {
+            let is_complete = self.log.read(&file, reading)?;
+            self.is_finished = is_complete && now.nlink() == 0;
+            let is_local = fstatfs(&file).is_ok_and(|it| !is_on_network(&it));
+            self.file = (is_local && !self.is_finished && !self.log.is_document()).then_some(file);
+            Ok(is_complete)
+        });
+        self.read = matches!(result, Ok(true)).then(|| version(now));
+        let error = result.as_ref().err().filter(|it| it.kind() != io::ErrorKind::NotFound);
+        self.error = error.map(|it| format!("cannot be read: {}", error_text(it)));
+        result.unwrap_or(true)
+    }
+}
+
 /// Opens a regular file. A link that a container has made must not lead to a file of the machine.
-fn open(places: &Places, path: &Path) -> io::Result<(File, Metadata)> {
+fn open(places: &Places, path: &Path) -> io::Result<File> {
     let handle = OpenOptions::new().read(true).custom_flags(libc::O_PATH).open(path)?;
     let (link, metadata) = (format!("/proc/self/fd/{}", handle.as_raw_fd()), handle.metadata()?);
     if !metadata.is_file() {
@@ -301,7 +391,7 @@ fn open(places: &Places, path: &Path) -> io::Result<(File, Metadata)> {
     {
         return Err(io::Error::other("it lies outside the container's working directory"));
     }
-    Ok((File::open(link)?, metadata))
+    File::open(link)
 }
 
 fn version(metadata: &Metadata) -> Version {

@@ -202,7 +202,7 @@ fn run(task: &Task<'_>, dir: &AttemptDir, shim: i32, mut socket: &UnixStream) ->
             logs.writers.sample(&processes);
         });
         searching.run((age / 50).clamp(POLL_INTERVAL, Duration::from_secs(10)), || {
-            logs.discover(Instant::now() + SEARCH_TIME);
+            logs.discover(shim, Instant::now() + SEARCH_TIME);
         });
         let mut result = Ok(());
         reading.run(POLL_INTERVAL, || result = reporter.update(&mut logs, Writer::Running));
@@ -214,7 +214,7 @@ fn run(task: &Task<'_>, dir: &AttemptDir, shim: i32, mut socket: &UnixStream) ->
     let is_short = settings.named.is_none() && !dir.files().exists();
     let limit =
         if is_short { began.elapsed() / 4 + Duration::from_millis(50) } else { Duration::MAX };
-    logs.discover(Instant::now() + limit.min(FINAL_SEARCH_TIME));
+    logs.discover(shim, Instant::now() + limit.min(FINAL_SEARCH_TIME));
     reporter
         .update(&mut logs, if has_succeeded == [1] { Writer::Succeeded } else { Writer::Failed })?;
     send(socket, &Message::Done)
@@ -244,9 +244,9 @@ impl Reporter<'_> {
         let late = (is_final && !is_read).then(|| {
             String::from("the last values are missing, because the logs were written faster than they could be read; write fewer")
         });
-        let problem =
-            late.or(self.problem.clone().filter(|_| is_final || self.problem == earlier)).map(mask);
-        let absence = || logs.absence(writer).filter(|_| self.summary.values.is_empty()).map(mask);
+        let problem = late.or(self.problem.clone().filter(|_| is_final || self.problem == earlier));
+        let problem = problem.or_else(|| is_final.then(|| logs.unattributed())?).map(mask);
+        let absence = || logs.absence(writer).filter(|_| !self.summary.has_numbers).map(mask);
         let error = problem.clone().or_else(absence).map(shorten);
         if !is_new && error == self.sent.results.error {
             return Ok(());

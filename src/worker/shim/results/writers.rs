@@ -2,10 +2,12 @@
 //!
 //! Linux records no file's writer, so this needs one of two proofs. TensorFlow and tensorboardX keep the file open, which `/proc` shows.
 //! PyTorch opens it only for each write, but records the time, the machine and its process id in the file's name.
+//!
+//! The names of tensorboardX have no process id, so tasks that start in the same second can write one file. That belongs to none.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
+    fs, iter,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     time::Duration,
@@ -14,7 +16,7 @@ use std::{
 use super::search::{Inode, inode, is_event_file};
 use crate::system::{
     clock::{CLOCK_TICK, booted_at, wall_clock},
-    process::Process,
+    process::{self, Process, Stat},
     sys::ticks_per_second,
 };
 
@@ -28,6 +30,8 @@ pub struct Writers {
     /// For each process, the Unix times of its start and of the first sample after its end.
     lifetimes: BTreeMap<Process, (u64, Option<u64>)>,
     opened: BTreeSet<Inode>,
+    /// The files that a process outside the task has had open for writing.
+    foreign: BTreeSet<Inode>,
     /// The paths of the files in `opened`, until they are taken.
     pub new_files: Vec<PathBuf>,
     /// The working directories of the task's processes.
@@ -38,13 +42,15 @@ pub struct Writers {
 pub enum Verdict {
     Own,
     Foreign,
+    /// The task and another program have written the file.
+    Mixed,
     Unknown,
 }
 
 impl Writers {
     pub fn new(host: Option<String>) -> Writers {
-        let (lifetimes, opened, new_files, dirs) = Default::default();
-        Writers { host, lifetimes, opened, new_files, dirs }
+        let (lifetimes, opened, foreign, new_files, dirs) = Default::default();
+        Writers { host, lifetimes, opened, foreign, new_files, dirs }
     }
 
     /// Records the task's `processes`, and what they have open.
@@ -57,35 +63,47 @@ impl Writers {
             let working_dir = fs::read_link(dir.join("cwd")).ok();
             let has_room = self.host.is_some() && self.dirs.len() < MAX_WORKING_DIRS;
             self.dirs.extend(working_dir.filter(|_| has_room));
-            for entry in fs::read_dir(dir.join("fd")).into_iter().flatten().flatten() {
-                // The link's permissions show how the file is open.
-                if let Ok(path) = fs::read_link(entry.path())
-                    && path.file_name().is_some_and(is_event_file)
-                    && entry.metadata().is_ok_and(|it| it.mode() & 0o200 != 0)
-                    && let Ok(file) = fs::metadata(entry.path())
-                    // The descriptor may have been reused meanwhile.
-                    && fs::read_link(entry.path()).is_ok_and(|it| it == path)
-                    && self.opened.len() < MAX_REMEMBERED
-                    && self.opened.insert(inode(&file))
-                {
+            for (path, file) in written_by(&dir) {
+                if self.opened.len() < MAX_REMEMBERED && self.opened.insert(file) {
                     self.new_files.extend(self.host.as_ref().map(|_| path));
                 }
             }
         }
     }
 
-    pub fn judge(&self, path: &Path, file: Inode) -> Verdict {
-        if self.opened.contains(&file) {
-            return Verdict::Own;
+    /// Records what the user's processes outside the task of `shim` have open. Does nothing for a container, whose processes are not
+    /// below the shim.
+    pub fn sample_others(&mut self, shim: i32) {
+        for pid in process::pids().filter(|_| self.host.is_some()) {
+            let files = written_by(Path::new(&format!("/proc/{pid}")));
+            let ancestors = iter::successors(Some(pid), |it| Some(Stat::read(*it)?.parent));
+            // The chain of a process that has just exited reaches neither.
+            if !files.is_empty()
+                && self.foreign.len() < MAX_REMEMBERED
+                && ancestors.take(MAX_REMEMBERED).find(|it| [shim, 0].contains(it)) == Some(0)
+            {
+                self.foreign.extend(files.into_iter().map(|it| it.1));
+            }
         }
+    }
+
+    pub fn judge(&self, path: &Path, file: Inode) -> Verdict {
+        match (self.opened.contains(&file), self.foreign.contains(&file)) {
+            (true, true) => Verdict::Mixed,
+            (true, false) => Verdict::Own,
+            (false, true) => Verdict::Foreign,
+            (false, false) => self.judge_name(path),
+        }
+    }
+
+    pub fn judge_name(&self, path: &Path) -> Verdict {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let stamp = name.strip_prefix("events.out.tfevents.").and_then(|it| it.split_once('.'));
         let Some(((time, rest), host)) = stamp.zip(self.host.as_deref()) else {
             return Verdict::Unknown;
         };
-        let Some((time, rest)) = time.parse::<u64>().ok().zip(rest.strip_prefix(host)) else {
-            return Verdict::Unknown;
-        };
+        let Ok(time) = time.parse::<u64>() else { return Verdict::Unknown };
+        let Some(rest) = rest.strip_prefix(host) else { return Verdict::Foreign };
         let pid = rest.strip_prefix('.').and_then(|it| it.split_once('.')?.0.parse().ok());
         let Some(pid) = pid else { return Verdict::Unknown };
         let mut lifetimes =
@@ -111,6 +129,21 @@ impl Writers {
     }
 }
 
+/// Returns the event files that the process with this directory in `/proc` has open for writing.
+fn written_by(dir: &Path) -> Vec<(PathBuf, Inode)> {
+    let written = |entry: fs::DirEntry| {
+        let path = fs::read_link(entry.path())
+            .ok()
+            .filter(|it| it.file_name().is_some_and(is_event_file))?;
+        // The link's permissions show how the file is open.
+        entry.metadata().ok().filter(|it| it.mode() & 0o200 != 0)?;
+        let file = inode(&fs::metadata(entry.path()).ok()?);
+        // The descriptor may have been reused meanwhile.
+        (fs::read_link(entry.path()).ok()? == path).then_some((path, file))
+    };
+    fs::read_dir(dir.join("fd")).into_iter().flatten().flatten().filter_map(written).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -133,7 +166,7 @@ mod tests {
             ("99.gpu1.lab.7.0", Verdict::Foreign),
             ("105.gpu1.lab.77.0", Verdict::Foreign),
             ("105.gpu1.lab2.7.0", Verdict::Unknown),
-            ("105.gpu2.lab.7.0", Verdict::Unknown),
+            ("105.gpu2.lab.7.0", Verdict::Foreign),
             ("105.gpu1.lab", Verdict::Unknown),
             ("105.gpu1.lab.7", Verdict::Unknown),
         ] {
