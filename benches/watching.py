@@ -36,19 +36,21 @@ time.sleep(600)
 """
 
 
-def usage(job: int) -> tuple[float, float]:
-    """Returns the CPU seconds and the peak resident MiB of the job's supervisor and watcher."""
-    seconds = peak = 0.0
+def usage(lab: Lab) -> tuple[float, float]:
+    """Returns the CPU seconds of the only job's shim and watcher, and the peak resident MiB of these and the worker's agent."""
+    seconds, peak, agent = 0.0, 0.0, lab.pids()["worker-1"]
     for process in Path("/proc").glob("[0-9]*"):
         try:
             name, working_dir = (process / "comm").read_text().strip(), (process / "cwd").readlink()
         except OSError:
             continue
-        if name in ("drigs-shim", "drigs-results") and f"{job}.0.1" in str(working_dir):
+        is_of_job = name in ("drigs-shim", "drigs-results") and working_dir.is_relative_to(lab.dir)
+        if is_of_job:
             seconds += int((process / "schedstat").read_text().split()[0]) / 1e9
+        if is_of_job or int(process.name) == agent:
             peak += int(re.findall(r"VmHWM:\s*(\d+)", (process / "status").read_text())[0]) / 1024
-    if not peak:
-        sys.exit("the job's supervisor was not found")
+    if not seconds:
+        sys.exit("the job's shim was not found")
     return seconds, peak
 
 
@@ -64,7 +66,7 @@ def measure(lab: Lab, files: int, layout: tuple[int, bool], image_bytes: int, se
         began = time.monotonic()
         time.sleep(seconds)
         wait_for("the last step", lambda: json.loads(lab.drigs("results", job, "-o", "json").stdout)[0]["numbers"].get("loss/9") == 4095)
-        (cpu, peak), elapsed = usage(job), time.monotonic() - began
+        (cpu, peak), elapsed = usage(lab), time.monotonic() - began
         lab.drigs("cancel", job)
         lab.wait_for_state(job, "CANCELLED")
         return 100 * cpu / elapsed, peak
