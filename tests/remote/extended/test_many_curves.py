@@ -49,6 +49,8 @@ class ManyCurves(ClusterTest):
         wait_for("a million lines", lambda: lowest("step") == 9999)
         self.assertEqual(applied(), entries)
         unread = memory()
+        # The last values come from the end of the file, so on a busy machine they are ahead of the curves.
+        wait_for("whole curves", has_whole_curves)
         for _ in range(10):
             self.assertTrue(has_whole_curves())
         print(f"oldest value: {max(ages):.1f} s; leader's KiB before, after, after reads: {before >> 10}, {unread >> 10}, {memory() >> 10}")
