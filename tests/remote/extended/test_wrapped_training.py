@@ -55,5 +55,6 @@ class WrappedTraining(ClusterTest):
         cluster.drigs("cp", f"{job}:out", "got")
         expected, got = ([(cwd / top / it / "model.safetensors").read_bytes() for it in ("final", "best")] for top in ("out", "got"))
         self.assertTrue(got == expected and got[0] != got[1])
-        for steps in (cwd / "got/steps.csv").read_text(), cluster.run(VENV / "bin/python", "-c", LOGGED_STEPS).stdout:
-            self.assertEqual(set(map(int, steps.split())), set(range(1, 201)))
+        logs = {"CSV": (cwd / "got/steps.csv").read_text(), "TensorBoard": cluster.run(VENV / "bin/python", "-c", LOGGED_STEPS).stdout}
+        for name, steps in logs.items():
+            self.assertEqual(set(map(int, steps.split())), set(range(1, 201)), name)

@@ -6,7 +6,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use crate::data::checkpoint_dir::{Listing, Version, names::step};
+use crate::data::checkpoint_dir::{
+    Listing, Version,
+    names::{is_tracker_log, step},
+};
 use drigs_client::blob::writers;
 use drigs_core::model::Collect as _;
 
@@ -141,6 +144,7 @@ impl Activity {
             let min_scans = if now.was_closed { MAX_DELAY / QUIET_SCAN } else { 2 };
             now.is_appended = (is_text && now.open_for >= min_scans)
                 || appends == Some(true)
+                || (is_open && is_tracker_log(path))
                 || (writer != Writer::Running && same.is_some_and(|it| it.is_appended));
             if !is_log && !now.stays_busy() {
                 self.delay = self.delay.min(delay);

@@ -87,7 +87,7 @@ impl Scanner {
         }
         let dir = Arc::new(user::open_dir(&path)?);
         let mut listing = Listing::read(&dir).map_err(io_error("read", &path))?;
-        let origins = [self.separate(None, &mut listing), Origins::default()];
+        let mut origins = [self.separate(None, &mut listing), Origins::default()];
         if self.given.is_none() {
             self.watch.remove_copies(&mut listing);
         }
@@ -116,7 +116,22 @@ impl Scanner {
             }
         };
         let writer = prepare(&mut self.watch.activity, &listing, writer);
-        let choice = self.watch.next(&dir, listing, writer).map_err(blob::Error::Changed)?;
+        let choice = self.watch.next(&dir, listing, writer);
+        // The outputs are also followed while a save is awaited, because an open log counts as one only after several scans.
+        let outputs = Output::ALL.map(|output| {
+            let listed = output.list(&self.plan, self.setup.results_file.as_deref())?;
+            Ok(listed.map(|(dir, mut listing)| {
+                if output == Output::Artifacts {
+                    origins[1] = self.separate(Some(output), &mut listing);
+                    self.remove_uploaded(&mut listing);
+                }
+                let (activity, stored) = &mut self.outputs[output as usize];
+                let writer = prepare(activity, &listing, writer);
+                activity.observe(&listing, stored, writer);
+                (dir, listing, writer)
+            }))
+        });
+        let choice = choice.map_err(blob::Error::Changed)?;
         let last_save = choice.last_save();
         let mut chosen = Chosen {
             checkpoints: (dir, choice.clone()),
@@ -125,18 +140,12 @@ impl Scanner {
             omissions: BTreeMap::new(),
         };
         chosen.note_held(&choice, &self.watch.activity, writer);
-        for output in Output::ALL {
-            let listed = output.list(&self.plan, self.setup.results_file.as_deref());
-            let listed = listed
-                .inspect_err(|error| chosen.omit(&format!("the worker {error}"), [ARTIFACTS]));
-            let Ok(Some((dir, mut listing))) = listed else { continue };
-            if output == Output::Artifacts {
-                chosen.origins[1] = self.separate(Some(output), &mut listing);
-                self.remove_uploaded(&mut listing);
-            }
-            let (activity, stored) = &mut self.outputs[output as usize];
-            let writer = prepare(activity, &listing, writer);
-            activity.observe(&listing, stored, writer);
+        for (output, listed) in Output::ALL.into_iter().zip(outputs) {
+            let listed = listed.inspect_err(|error: &blob::Error| {
+                chosen.omit(&format!("the worker {error}"), [ARTIFACTS])
+            });
+            let Ok(Some((dir, listing, writer))) = listed else { continue };
+            let (activity, stored) = &self.outputs[output as usize];
             let independent = listing.files().map(|it| it.0.clone()).into_set();
             let mut choice = Choice { listing, independent, ..Choice::default() };
             // What can be read of a results file is used.
@@ -291,4 +300,30 @@ pub fn describe_omission<'a>(
             .join(", ");
     let more = if names.next().is_some() { " and more" } else { "" };
     (!first.is_empty()).then(|| format!("checkpoint sync left out {first}{more}, because {reason}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, io::Write as _};
+
+    use super::*;
+
+    #[test]
+    fn the_first_snapshot_after_a_wait_has_the_open_logs() {
+        let (checkpoints, work) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let plan = Plan {
+            checkpoint_dir: Some(checkpoints.path().into()),
+            working_dir: Some(work.path().into()),
+            artifacts: vec![String::from("train.log")],
+            ..Plan::default()
+        };
+        let mut scanner = Scanner { plan, ..Scanner::default() };
+        let mut log = File::create(work.path().join("train.log")).unwrap();
+        log.write_all(b"step 1\n").unwrap();
+        fs::write(checkpoints.path().join("model.pt"), "weights").unwrap();
+        assert!(matches!(scanner.scan(Writer::Running, None), Err(blob::Error::Changed(_))));
+        let chosen = scanner.scan(Writer::Running, None).unwrap().unwrap();
+        let stored = Vec::from_iter(chosen.outputs[0].2.listing.files().map(|it| it.0));
+        assert_eq!(stored, [Path::new("train.log")]);
+    }
 }
