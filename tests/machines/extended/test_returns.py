@@ -18,7 +18,8 @@ wait; wait
 
 def python(machine: Machine) -> subprocess.CompletedProcess[str]:
     shutil.copytree(ROOT / "python/drigs", machine.disk / "tmp/drigs", dirs_exist_ok=True)
-    return machine.run("env", "PYTHONPATH=/var/tmp", "python3", "-c", "import drigs; drigs.Client(timeout=1).submit(['true'])", check=False)
+    code = "import drigs; drigs.Client(timeout=1).submit(['true'], working_dir='/')"
+    return machine.run("env", "PYTHONPATH=/var/tmp", "python3", "-c", code, check=False)
 
 
 class Returns(MachinesTest):
