@@ -33,7 +33,8 @@ def field(number, data):
 def record(tag, step, value):
     """Returns the record of a scalar, or of an image if `value` is bytes."""
     content = field(4, field(4, value)) if isinstance(value, bytes) else struct.pack("<Bf", 21, value)
-    event = struct.pack("<BdB", 9, time.time() + float(os.environ.get("SHIFT", 0)), 16) + varint(step) + field(5, field(1, field(1, tag.encode()) + content))
+    now = time.time() + float(os.environ.get("SHIFT", 0))
+    event = struct.pack("<BdB", 9, now, 16) + varint(step) + field(5, field(1, field(1, tag.encode()) + content))
     length = struct.pack("<Q", len(event))
     return length + checksum(length) + event + checksum(event)
 

@@ -53,7 +53,8 @@ class Logs(LogTest):
         subprocess.run(f"{WRITE} runs/old 9 1 2; SHIFT=-2 {WRITE} moved 9 1 2", shell=True, cwd=self.dir, check=True)
         shared, seen = self.shared_dir()
         self.cluster.drigs("secret", "set", "KEY", input="hunter22")
-        script = f"cp -r moved copied; mv moved runs; {WRITE} runs/new/train 1 1 2; {WRITE} runs/new/val 2 2; TAG=$KEY UNTIL={seen}/end {WRITE} x 3 1"
+        script = f"cp -r moved copied; mv moved runs; {WRITE} runs/new/train 1 1 2; {WRITE} runs/new/val 2 2; "
+        script += f"TAG=$KEY UNTIL={seen}/end {WRITE} x 3 1"
         job = self.submit(script, "--files", ".", "--secret", "KEY", "--setup", f"{WRITE} downloaded 9 1 2; sleep 0.1")
         curves = {"********": [(1, 3)], "train/loss": [(1, 1), (2, 1)], "val/loss": [(2, 2)]}
         wait_for("live curves", lambda: self.curves(job) == curves)
