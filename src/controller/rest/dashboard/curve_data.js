@@ -81,6 +81,13 @@ export async function readByKey(rows, key, signal) {
  * @type {(tasks: Task[]) => [string, Task[]][]}
  */
 function batches(tasks) {
-  return [...Map.groupBy(tasks, (task) => task.task_id.split(".")[0])].flatMap(([job, own]) =>
-    Array.from({ length: Math.ceil(own.length / TASKS_PER_REQUEST) }, (_, at) => [job, own.slice(at * TASKS_PER_REQUEST, (at + 1) * TASKS_PER_REQUEST)]));
+  /** @type {[string, Task[]][]} */
+  const all = [];
+  for (const task of tasks) {
+    const [job] = task.task_id.split(".");
+    const open = all.find(([id, own]) => id === job && own.length < TASKS_PER_REQUEST);
+    if (open) open[1].push(task);
+    else all.push([job, [task]]);
+  }
+  return all;
 }

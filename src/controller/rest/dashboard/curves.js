@@ -41,12 +41,14 @@ export function curvesFigure(rows, { metrics, found }, query, isPage) {
   const shownOf = ({ curves }) => shown.flatMap((task) => curves.get(task.task_id) ?? []);
   const isShared = second?.axis === first.axis && overlap(shownOf(first), shownOf(second));
   const [from, to, width] = [query.from, query.to, query.smooth].map((text) => (isFiniteNumber(text ?? "") ? Number(text) : undefined));
-  const smooth = width > 0 ? width : undefined;
+  const smooth = width !== undefined && width > 0 ? width : undefined;
   /** @type {(start: number | null, end: number | null) => void} */
   const zoom = (start, end) => changeQuery((now) => ({ curve: first.name, from: start ?? now.from, to: end ?? now.to }));
   const plots = (isShared ? [all] : all.map((it) => [it])).map((group, at) => {
-    const lines = group.flatMap(({ curves }, index) => shown.filter((task) => curves.has(task.task_id)).map(({ task_id: task, style }) =>
-      ({ task, style, points: curves.get(task), isDashed: index > 0, isDimmed: shown.some((it) => it.task_id === highlighted) && highlighted !== task })));
+    const lines = group.flatMap(({ curves }, index) => shown.flatMap(({ task_id: task, style }) => {
+      const points = curves.get(task);
+      return points ? [{ task, style, points, isDashed: index > 0, isDimmed: shown.some((it) => it.task_id === highlighted) && highlighted !== task }] : [];
+    }));
     const [names, { axis }] = [group.map(({ name }) => name).join(" and "), group[0]];
     const [picture, isLogarithmic] = linePlot(`plot ${at}`, `${names} against ${axis}`, lines, axis === first.axis ? { from, to, smooth, zoom } : {});
     const title = h("p.under.title", { key: `title ${at}` }, group.map(({ name }, index) => h("span", { "data-line": isShared && (index > 0 ? "dashed" : "solid") }, name)), `against ${axis}`);
@@ -77,7 +79,7 @@ export function curvesFigure(rows, { metrics, found }, query, isPage) {
  */
 function seriesOf({ name, tasks }) {
   const named = [...tasks].flatMap(([id, { curves }]) => curves.filter((it) => it.name === name && it.steps.length > 0).map((curve) => ({ id, curve })));
-  const axis = named.toSorted((a, b) => b.curve.steps.length - a.curve.steps.length)[0]?.curve.axis ?? "step";
+  const axis = [...named].sort((a, b) => b.curve.steps.length - a.curve.steps.length)[0]?.curve.axis ?? "step";
   return { name, axis, curves: new Map(named.filter(({ curve }) => curve.axis === axis).map(({ id, curve }) => [id, curve])) };
 }
 
@@ -134,7 +136,7 @@ function smoothingWidths(curves) {
  */
 function legend(tasks, all, hidden) {
   const varied = [...new Set(tasks.flatMap((task) => Object.keys(task.parameters ?? {})))].filter((key) => new Set(tasks.map((task) => task.parameters?.[key])).size > 1);
-  const last = all.map(({ curves }) => rounded(tasks.map(({ task_id: id }) => (curves.has(id) ? String(curves.get(id).values.at(-1) ?? "not finite") : "–"))));
+  const last = all.map(({ curves }) => rounded(tasks.map(({ task_id: id }) => (curves.has(id) ? String(curves.get(id)?.values.at(-1) ?? "not finite") : "–"))));
   /** @type {(task: string | null) => void} */
   const highlight = (task) => {
     highlighted = task;

@@ -148,7 +148,8 @@ function dragHandlers(key, steps, zoom) {
   /** @type {(event: Event, next: typeof drag) => void} */
   const show = ({ currentTarget }, next) => {
     drag = next;
-    Object.assign(currentTarget.querySelector(".selection").style, selectionStyle(key));
+    const selection = /** @type {HTMLElement} */ (currentTarget.querySelector(".selection"));
+    Object.assign(selection.style, selectionStyle(key));
   };
   return {
     "data-zooms": true,

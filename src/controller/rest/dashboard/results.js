@@ -188,7 +188,7 @@ async function readBest(tasks, query, signal) {
     const warning = error ? `The rank may be wrong: ${error}` : isLast && "Without this curve, the last value counts";
     return { task: task.task_id, text: Number.isFinite(value) ? String(value) : undefined, warning };
   });
-  const warnings = [...Map.groupBy(rows, (it) => it.warning)].filter(([text]) => text).map(([text, own]) => `${text} (task ${own.map((it) => it.task).join(", ")}).`);
+  const warnings = [...new Set(rows.flatMap((it) => it.warning || []))].map((text) => `${text} (task ${rows.filter((it) => it.warning === text).map((it) => it.task).join(", ")}).`);
   const texts = new Map(rows.map(({ task, text }) => [task, text]));
   return { id, name: `${mode}(${name})`, value: (task) => texts.get(task.task_id), warnings };
 }
