@@ -111,7 +111,7 @@ class ExtendedPlan(Plan):
         if name in CHAOS:
             needs.append("setup/preload")
         if not matches(name, *OWN_BUILDS):
-            # Python suites use no built program but `drigs`.
+            # Python suites use only `drigs`, and the libfake_nvml.so beside it.
             is_built = os.environ.get("DRIGS_BIN") and matches(name, *SUITES, "upgrade")
             needs += ["tools"] if is_built else ["tools", "build"]
         path = [*(f"{os.environ['DRIGS_TEST_CACHE']}/{it}/bin" for it in installs), os.environ["PATH"]]

@@ -40,7 +40,7 @@ class Sharing(MachinesTest):
     def test_jobs_have_their_limits_after_a_failed_start(self):
         a, ann = self.a, self.ann
 
-        def check_limits_after(fault, repair="true"):
+        def check_limits_after(fault, repair="true", limit=1536 << 20):
             def failures():
                 return a.log.read_text().count("marking the worker unhealthy")
 
@@ -53,12 +53,14 @@ class Sharing(MachinesTest):
             groups = ann.drigs("logs", job).stdout
             for kind in LIMITS:
                 self.assertRegex(groups, rf"\b{kind}\b")
-            self.assertEqual(int(a.shell("head /sys/fs/cgroup/memory/drigs-*/memory.limit_in_bytes")), 1536 << 20)
+            self.assertEqual(int(a.shell("head /sys/fs/cgroup/memory/drigs-*/memory.limit_in_bytes")), limit)
 
         check_limits_after("rmdir /sys/fs/cgroup/memory/drigs-*")
         # The detection of cgroups runs `cat`, which now fails to start as on a machine without free processes.
         a.shell("mount --bind /dev/null $(command -v cat)")
-        check_limits_after(f"chattr +i {DIR}/worker/attempts", f"chattr -i {DIR}/worker/attempts")
+        # A lowered limit must stay, or a growing job would stall the machine.
+        a.shell("echo 1G | tee /sys/fs/cgroup/memory/drigs-*/memory.limit_in_bytes")
+        check_limits_after(f"chattr +i {DIR}/worker/attempts", f"chattr -i {DIR}/worker/attempts", limit=1 << 30)
 
     def test_jobs_have_their_limits_after_a_worker_restart_without_free_memory(self):
         self.a.shell("cd /sys/fs/cgroup/memory/drigs-*; cat memory.usage_in_bytes >memory.limit_in_bytes")

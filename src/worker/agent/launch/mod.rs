@@ -91,13 +91,14 @@ impl LaunchBuilder {
             - if self.protection == Some(true) { self.config.reserved_memory } else { Bytes(0) }
     }
 
-    /// Keeps cgroups that work, because the shortage that made a job fail to start can also make the detection fail.
+    /// Keeps cgroups that work, because the shortage that made a job fail to start can also make the detection fail. They also
+    /// keep their limit, which may have been lowered to stop a growing job.
     pub async fn repair_cgroups(&mut self) {
         let groups = self.groups.clone();
         if drigs_client::spawn_blocking(move || groups.is_broken()).await.unwrap_or(false) {
             self.groups = find_cgroups(&self.dir, self.config.limits).await;
+            self.limit_all_jobs().await;
         }
-        self.limit_all_jobs().await;
     }
 
     pub async fn limit_all_jobs(&mut self) {
