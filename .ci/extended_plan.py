@@ -64,7 +64,8 @@ SCRIPTS = {
         export DRIGS_WINDOWS_PYTHON=$DRIGS_TEST_CACHE/windows/python.exe DRIGS_WHEELS=$scratch PYTHONPATH=$PWD/tests/remote
         "$DRIGS_TEST_TOOLS/client/bin/python3" .ci/unittests tests/remote/windows""",
     "finetune": "examples/finetune/check.sh",
-    "stalls": "benches/planted-stalls.sh",
+    # The script runs Cargo, which would build everything again in another directory.
+    "stalls": '"$DRIGS_CI_SOURCES/benches/planted-stalls.sh"',
 }
 
 
