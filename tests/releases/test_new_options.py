@@ -56,9 +56,10 @@ class NewOptions(unittest.TestCase):
         options = {"--port 80": 9, "--sweep a=1,2": 10, "--setup true": 15, "--launcher command": 27, "--discard-output": 28}
         (cluster.cwd / "code").touch()
         options["--files code --resumable"] = 28
-        options |= {"--with six --rebuild": 29, "--with six --build-once": 29, "--files code": 9}
+        options |= {"--with six --rebuild": 29, "--with six --build-once": 29}
         for flags, needed in options.items():
             check(f"submit --hold {flags} -- true", needed, "submitted job")
+        check("submit --wait --files code -- test -e code", 7, "submitted job")
         if level >= 15:
             self.check_experiments(cluster, level, check)
 
