@@ -36,7 +36,7 @@ pub fn observe(
     // The machine was installed anew, or has been up for a long time without its controller.
     let is_broken = |since| {
         candidates(facts).filter(|it| it.is_at(&member.address)).any(|it| {
-            it.report.controller != Some(member.id)
+            it.has_lost(member.id, since)
                 || it.is_damaged()
                 || is_overdue(it.online_since.max(since))
         })

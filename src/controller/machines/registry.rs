@@ -178,6 +178,12 @@ impl Machine {
         self.report.controller == Some(id) && self.is_at(address)
     }
 
+    /// Whether the machine has reported without the controller `id` since that went down. An older report may come from an earlier
+    /// installation, which counts as online for a while.
+    pub fn has_lost(&self, id: u64, down_since: Instant) -> bool {
+        self.report.controller != Some(id) && self.heard_at >= Some(down_since)
+    }
+
     pub fn is_at(&self, address: &str) -> bool {
         self.report.address.as_deref() == Some(address)
     }
@@ -220,6 +226,22 @@ impl Machine {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_report_after_a_controller_went_down_shows_that_it_is_lost() {
+        let before = Instant::now();
+        let (down, after) = (before + Duration::from_secs(1), before + Duration::from_secs(2));
+        let has_lost = |controller, heard_at| {
+            let report = MachineReport { controller, ..MachineReport::default() };
+            Machine::new(report, heard_at).has_lost(7, down)
+        };
+        for other in [None, Some(4)] {
+            assert!(has_lost(other, Some(after)));
+            assert!(!has_lost(other, Some(before)));
+            assert!(!has_lost(other, None));
+        }
+        assert!(!has_lost(Some(7), Some(after)));
+    }
 
     #[test]
     fn a_record_does_not_claim_the_controller_of_a_machine_that_has_taken_its_address() {
