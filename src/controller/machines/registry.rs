@@ -178,8 +178,8 @@ impl Machine {
         self.report.controller == Some(id) && self.is_at(address)
     }
 
-    /// Whether the machine has reported without the controller `id` since that went down. An older report may come from an earlier
-    /// installation, which counts as online for a while.
+    /// Whether a report received since `down_since` shows that the machine does not have controller `id`. Older reports do not count,
+    /// because they may come from before a reinstallation.
     pub fn has_lost(&self, id: u64, down_since: Instant) -> bool {
         self.report.controller != Some(id) && self.heard_at >= Some(down_since)
     }

@@ -91,8 +91,8 @@ impl LaunchBuilder {
             - if self.protection == Some(true) { self.config.reserved_memory } else { Bytes(0) }
     }
 
-    /// Keeps cgroups that work, because the shortage that made a job fail to start can also make the detection fail. They also
-    /// keep their limit, which may have been lowered to stop a growing job.
+    /// Sets up the cgroups again, but only if they are broken. On a machine that is short of memory or processes, a new setup can
+    /// fail, and it would reset a memory limit that was lowered to stop a growing job.
     pub async fn repair_cgroups(&mut self) {
         let groups = self.groups.clone();
         if drigs_client::spawn_blocking(move || groups.is_broken()).await.unwrap_or(false) {
