@@ -141,8 +141,8 @@ impl<'a> Moves<'a> {
         Moves { state, leases, now, destinations: None }
     }
 
-    /// Whether the scheduler could run the attempt's task on workers that have been connected for a whole lease. After a network
-    /// outage, workers reconnect within seconds of each other, and the first must not take the tasks of the others.
+    /// Whether the scheduler could run the attempt's task on [stable](Leases::is_stable) workers. In a network outage, workers
+    /// time out and reconnect within seconds of each other. The last to time out and the first to return must not take any tasks.
     fn has_destination(&mut self, attempt: AttemptId) -> bool {
         let Moves { state, leases, now, .. } = *self;
         let destinations = self.destinations.get_or_insert_with(|| {

@@ -163,10 +163,12 @@ impl Leases {
         self.is_in_touch(worker, now) && !self.disconnected.contains(&worker)
     }
 
-    /// Whether a worker has been reachable for more than a whole lease, under this leader or earlier ones.
+    /// Whether a worker has been reachable for more than a whole lease, under this leader or earlier ones, and has reported within
+    /// half a lease. A healthy worker reports several times in that period.
     pub(crate) fn is_stable(&self, id: WorkerId, worker: &Worker, now: Timestamp) -> bool {
         let returned_at = self.returned_at.get(&id).copied().unwrap_or_default();
         now.since(returned_at.max(worker.connected_since())) > self.lease.length
+            && now.since(self.last_contact(id)) <= self.lease.worker_part()
     }
 
     pub fn quorum_acknowledged(&mut self, at: Timestamp) {

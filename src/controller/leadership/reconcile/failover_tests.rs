@@ -14,6 +14,8 @@ struct Cluster {
     world: World,
     leases: Leases,
     is_dead: bool,
+    /// Whether all workers have lost contact.
+    is_cut_off: bool,
     /// The controllers that answer the leader. None has renewed a lease.
     answering: Vec<u64>,
 }
@@ -23,7 +25,8 @@ impl Cluster {
     fn new(script: &str) -> Cluster {
         let world = World::default();
         let leases = Leases::new(LEASE, world.now);
-        let mut cluster = Cluster { world, leases, is_dead: false, answering: vec![1, 2, 3] };
+        let mut cluster =
+            Cluster { world, leases, is_dead: false, is_cut_off: false, answering: vec![1, 2, 3] };
         cluster.run(&format!("level 13; failover 1m; {script}; renewers a 1,2,3"));
         cluster.change_leader();
         (0..30).for_each(|_| cluster.tick());
@@ -67,7 +70,8 @@ impl Cluster {
     }
 
     fn living(&self) -> Vec<WorkerId> {
-        self.world.state.workers.keys().copied().filter(|id| *id != A || !self.is_dead).collect()
+        let workers = self.world.state.workers.keys().copied();
+        workers.filter(|id| !self.is_cut_off && (*id != A || !self.is_dead)).collect()
     }
 
     fn tick(&mut self) {
@@ -184,6 +188,23 @@ fn the_first_worker_back_from_an_outage_takes_no_task_for_a_lease() {
     let mut cluster = Cluster::new(TWO_WORKERS);
     cluster.run("+10m");
     assert_eq!(cluster.time_to_move(u64::MAX), Some(22));
+}
+
+/// With a lease above the failover timeout, an attempt can move as soon as its worker times out.
+#[test]
+fn the_last_worker_to_time_out_in_an_outage_takes_no_task() {
+    let lease = Lease { length: Millis::from_secs(80) };
+    // `b` reports for `lag` seconds longer than `a`. Only the last lag is too long for one outage.
+    for (lag, moves) in [(1, false), (10, false), (20, false), (60, true)] {
+        let mut cluster = Cluster::new(TWO_WORKERS);
+        (cluster.leases, cluster.is_dead) = (Leases::new(lease, cluster.world.now), false);
+        cluster.leases.failover.set_voters(&[1, 2, 3].into());
+        (0..100).for_each(|_| cluster.tick());
+        cluster.is_dead = true;
+        (0..lag).for_each(|_| cluster.tick());
+        cluster.is_cut_off = true;
+        assert_eq!(cluster.time_to_move(u64::MAX).is_some(), moves, "after {lag} s");
+    }
 }
 
 /// etcd's leases never expired while elections were frequent (etcd-io/etcd#9888, kubernetes/kubernetes#65497).
