@@ -194,7 +194,7 @@ fn the_first_worker_back_from_an_outage_takes_no_task_for_a_lease() {
 #[test]
 fn the_last_worker_to_time_out_in_an_outage_takes_no_task() {
     let lease = Lease { length: Millis::from_secs(80) };
-    // `b` reports for `lag` seconds longer than `a`. Only the last lag is too long for one outage.
+    // `b` reports for `lag` seconds longer than `a`. With 60 s, `b` has a recent report when `a` times out, and gets the task.
     for (lag, moves) in [(1, false), (10, false), (20, false), (60, true)] {
         let mut cluster = Cluster::new(TWO_WORKERS);
         (cluster.leases, cluster.is_dead) = (Leases::new(lease, cluster.world.now), false);
