@@ -63,4 +63,6 @@ class Problems(MachinesTest):
         a.wait_for_problem("offline", "b")
         self.assertEqual(a.machines()["b"]["role"], "copy")
         wait_for("the end of its wait for b", lambda: "asks the others" not in a.drigs("status").stdout, interval=1)
+        # The worker starts only after that wait, which is longer than its lease.
+        wait_for("the worker of a", lambda: any(it["name"] == "a" and not it["reason"] for it in a.json("workers")), interval=1)
         self.assertEqual([it["kind"] for it in a.json("status")["problems"]], ["offline"])
