@@ -14,7 +14,7 @@ use uuid::Uuid;
 use super::cluster::{Origin, WALL};
 use super::planted::Plant;
 use super::time::TimeEvent;
-use super::world::{HOUR, MINUTE, SECOND, SimEvent, World};
+use super::world::{HOUR, MINUTE, SECOND, SimEvent, Time, World};
 
 /// More tasks than any array but the big ones has.
 const MAX_ARRAY_PROGRESS: u32 = 256;
@@ -23,6 +23,8 @@ const MAX_ARRAY_PROGRESS: u32 = 256;
 pub struct Clients {
     requests: Vec<ClientRequest>,
     submitted: u64,
+    /// A request that has had no effect can still get one from its late copy, which is committed by this time.
+    copies_until: Time,
 }
 
 struct ClientRequest {
@@ -63,6 +65,7 @@ impl World {
         if self.wall_clocks.is_some() && !self.faults_stopped {
             let delay = self.rng.between(SECOND, 3 * MINUTE);
             self.after(delay, SimEvent::Time(TimeEvent::LateCopy(number)));
+            self.clients.copies_until = self.clients.copies_until.max(self.now + delay + SECOND);
         }
         self.clients.requests.push(ClientRequest {
             command,
@@ -134,7 +137,7 @@ impl World {
     pub fn clients_are_done(&self) -> bool {
         let waits =
             |request: &ClientRequest| !request.answered && request.tries < request.max_tries;
-        !self.clients.requests.iter().any(waits)
+        self.now >= self.clients.copies_until && !self.clients.requests.iter().any(waits)
     }
 
     fn random_command(&mut self) -> Command {

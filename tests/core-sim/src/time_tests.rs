@@ -16,6 +16,9 @@ const REQUIRED_COVERAGE: &[&str] = &[
     "wrong clock",
 ];
 
+/// In this run, the late copy of a requeue arrives after all jobs have finished.
+const LATE_REQUEUE_SEED: u64 = 171;
+
 /// Each planted fault, the check that must find it, and a seed to try first. An outdated seed only costs time.
 const PLANTS: &[(Plant, &str, u64)] = &[
     (Plant::TimeStaysAhead, "cluster time stays", 1),
@@ -33,7 +36,7 @@ fn leases_fences_and_keys_hold_when_time_goes_back() {
     }
     let seeds = sweep::seeds().unwrap_or(if test_support::is_extended() { 1..1001 } else { 1..10 });
     let (mut coverage, mut failed) = (Coverage::new(), Vec::new());
-    for seed in seeds.chain(test_support::added_seeds(3)) {
+    for seed in seeds.chain([LATE_REQUEUE_SEED]).chain(test_support::added_seeds(3)) {
         match sweep::outcome(|| world(seed, None, false)) {
             Ok(once) => sweep::add(&mut coverage, once),
             Err(why) => failed.push(format!("DRIGS_SEED={seed}: {why}")),
