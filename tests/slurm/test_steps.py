@@ -365,8 +365,9 @@ class Outages(StepTest):
 class Containers(unittest.TestCase):
     def test_tasks_in_containers_get_variables_input_and_signals(self):
         with SlurmCluster(controllers=1, workers=0, run_as="same-name") as cluster:
-            for _ in NODES:
-                add_docker_worker(cluster)
+            # A cluster without workers accepts every job, so the check below needs them to have joined.
+            for worker in [add_docker_worker(cluster) for _ in NODES]:
+                cluster.wait_for_worker(worker)
             cluster.new_directory()
             script = """#!/bin/sh
                 echo text | LD_X=1 srun -l sh -c 'echo $(cat) $LD_X' | sort
