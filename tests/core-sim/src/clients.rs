@@ -23,7 +23,7 @@ const MAX_ARRAY_PROGRESS: u32 = 256;
 pub struct Clients {
     requests: Vec<ClientRequest>,
     submitted: u64,
-    /// A request that has had no effect can still get one from its late copy, which is committed by this time.
+    /// The time by which every [delayed duplicate](TimeEvent::LateCopy) of a request has been applied. A run must not end earlier.
     copies_until: Time,
 }
 

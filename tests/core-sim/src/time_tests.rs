@@ -16,7 +16,7 @@ const REQUIRED_COVERAGE: &[&str] = &[
     "wrong clock",
 ];
 
-/// In this run, the late copy of a requeue arrives after all jobs have finished.
+/// With this seed, a delayed duplicate of a requeue request arrives after all jobs have finished.
 const LATE_REQUEUE_SEED: u64 = 171;
 
 /// Each planted fault, the check that must find it, and a seed to try first. An outdated seed only costs time.
