@@ -140,6 +140,13 @@ class Logs(LogTest):
                 job = self.resume(self.resume(job, script.format(2, "2 3 4") + "; false"), script.format(3, "4 5"))
                 self.assertEqual(self.curves(job), {"loss": [(1, 1), (1, 1), (2, 2), (3, 2), (4, 3), (5, 3)]})
 
+    def test_a_resumed_job_owns_its_directory_at_the_earlier_path_too(self) -> None:
+        """The worker has time to see where the command runs, and the file's name does not show who wrote it."""
+        script = "sleep 0.3; " + WRITE + " new {0} {0}; mkdir -p runs; mv new/* runs/{0}.tfevents"
+        job = self.finish(script.format(1) + "; false", "--files", ".", state="FAILED")
+        job = self.resume(job, script.format(2))
+        self.assertEqual((self.curves(job), self.results(job)), ({"loss": [(1, 1), (2, 2)]}, ({"loss": "2.0"}, None)))
+
     def test_a_named_log_warns_while_the_task_runs(self) -> None:
         shared, seen = self.shared_dir()
         script = "mkdir v0; printf 'epoch,loss\\n1,0.5\\n2,0.25,x\\n3,0.125\\n' >v0/$n.csv; until [ -e end ]; do sleep 0.1; done"

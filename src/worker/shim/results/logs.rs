@@ -133,6 +133,7 @@ impl Logs {
             found.extend(metadata.filter(|_| found.len() < 10 * MAX_LOGS).map(|it| (path, it)));
         });
         for (path, metadata) in found {
+            let path = self.places.resolve(path);
             if self.places.is_private(&path) {
                 if time(&metadata) >= since {
                     self.add(path, Kind::Events, inode(&metadata));
@@ -274,6 +275,7 @@ impl Logs {
     /// Adds the event files whose writer has turned out to be the task, and removes those that have another writer too.
     fn adopt(&mut self) {
         for path in std::mem::take(&mut self.writers.new_files) {
+            let path = self.places.resolve(path);
             if self.places.named.is_none() && !self.places.is_private(&path) {
                 self.undecided.extend(path.metadata().ok().map(|it| (path, inode(&it))));
             }
@@ -328,8 +330,10 @@ impl Logs {
     /// Returns the files that `--results` matches, and remembers the directories.
     fn named_files(&mut self) -> Vec<PathBuf> {
         let matches = self.places.pattern().map(|(dir, pattern)| search::expand(dir, pattern));
-        let (dirs, files): (Vec<_>, _) = matches.into_iter().flatten().partition(|it| it.is_dir());
-        self.named_dirs = dirs.iter().filter_map(|it| it.canonicalize().ok()).collect();
+        let matches = matches.into_iter().flatten().map(|it| self.places.resolve(it));
+        let (dirs, files): (Vec<_>, _) = matches.partition(|it| it.is_dir());
+        let dirs = dirs.iter().filter_map(|it| it.canonicalize().ok());
+        self.named_dirs = dirs.map(|it| self.places.resolve(it)).collect();
         files
     }
 

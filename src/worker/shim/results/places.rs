@@ -8,6 +8,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use super::search::inode;
 use crate::data::attempt_dir::{AttemptDir, Launch};
 use crate::data::settings::setup::{LogSettings, SETUP_LOCK};
 
@@ -87,6 +88,23 @@ impl Places {
 
     pub fn is_private(&self, path: &Path) -> bool {
         self.private.iter().any(|it| path.starts_with(it))
+    }
+
+    /// Returns the path below a private directory, if `path` leads to that directory in another way. A resumed job, for example, sees
+    /// its working directory at an [earlier path](crate::data::earlier_path). The other methods need this form of a path. Blocks.
+    pub fn resolve(&self, path: PathBuf) -> PathBuf {
+        if self.private.is_empty() || self.is_private(&path) {
+            return path;
+        }
+        let identity = |dir: &Path| dir.metadata().ok().map(|it| inode(&it));
+        let private =
+            Vec::from_iter(self.private.iter().filter_map(|it| Some((identity(it)?, it))));
+        let resolved = path.ancestors().find_map(|ancestor| {
+            let found = identity(ancestor)?;
+            let (_, dir) = private.iter().find(|it| it.0 == found)?;
+            Some(dir.join(path.strip_prefix(ancestor).ok()?))
+        });
+        resolved.unwrap_or(path)
     }
 
     /// Whether an earlier attempt has left a file that exists before the command starts. `restored` has those in the working directory.
