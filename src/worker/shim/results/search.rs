@@ -15,6 +15,8 @@ use drigs_core::model::Sort as _;
 
 /// Maximum number of directories in one pass.
 const MAX_DIRS: usize = 20_000;
+/// Number of directories that a pass visits even after its deadline, so that a busy machine misses no log in a small tree.
+const MIN_DIRS: usize = 32;
 /// Maximum number of subdirectories that are remembered in one pass.
 const MAX_LISTED: usize = 50_000;
 /// Of more subdirectories, event files or matches in one place, only the newest count.
@@ -83,7 +85,7 @@ impl Search {
                 Reverse((weight, path.clone(), (!is_linked).then(|| metadata.dev())))
             }));
             visited.insert(path, listing);
-            if Instant::now() > deadline {
+            if visited.len() >= MIN_DIRS && Instant::now() > deadline {
                 // The next pass gets further, because it need not list these again.
                 return self.dirs.append(&mut visited);
             }
@@ -205,5 +207,19 @@ mod tests {
         pass(&mut search, root.path());
         assert_eq!(pass(&mut search, root.path()), [""; 0]);
         assert_eq!(pass(&mut Search::new(0, false), root.path()), ["1.tfevents"]);
+    }
+
+    #[test]
+    fn a_deadline_that_has_passed_stops_only_the_search_of_a_large_tree() {
+        for (dirs, expected) in [(MIN_DIRS - 1, MIN_DIRS - 1), (2 * MIN_DIRS, MIN_DIRS - 1)] {
+            let (root, mut found) = (tempfile::tempdir().unwrap(), 0);
+            for dir in (0..dirs).map(|it| root.path().join(it.to_string())) {
+                fs::create_dir(&dir).unwrap();
+                fs::write(dir.join("1.tfevents"), "").unwrap();
+            }
+            let roots = [root.path().to_owned()];
+            Search::new(0, true).pass(&roots, Instant::now(), &mut |_| found += 1);
+            assert_eq!(found, expected);
+        }
     }
 }
