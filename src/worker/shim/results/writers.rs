@@ -59,10 +59,13 @@ impl Writers {
         let boot =
             Duration::from_millis(booted_at().max(0).unsigned_abs()).saturating_sub(CLOCK_TICK);
         self.record(processes, boot, wall_clock().0 / 1000);
+        let worker = fs::read_link("/proc/self/exe").ok();
         for dir in processes.iter().map(|it| it.proc_dir()) {
-            let working_dir = fs::read_link(dir.join("cwd")).ok();
-            let has_room = self.host.is_some() && self.dirs.len() < MAX_WORKING_DIRS;
-            self.dirs.extend(working_dir.filter(|_| has_room));
+            // Until a process executes the command, it may still be in the worker's directory.
+            let has_started = fs::read_link(dir.join("exe")).ok() != worker;
+            if has_started && self.host.is_some() && self.dirs.len() < MAX_WORKING_DIRS {
+                self.dirs.extend(fs::read_link(dir.join("cwd")));
+            }
             for (path, file) in written_by(&dir) {
                 if self.opened.len() < MAX_REMEMBERED && self.opened.insert(file) {
                     self.new_files.extend(self.host.as_ref().map(|_| path));
@@ -146,6 +149,11 @@ fn written_by(dir: &Path) -> Vec<(PathBuf, Inode)> {
 
 #[cfg(test)]
 mod tests {
+    use std::{
+        io::{Read as _, Write as _},
+        process::{Command, Stdio},
+    };
+
     use super::*;
 
     /// Trackers took up the files of earlier and parallel runs (tensorflow/tensorboard#544, tensorflow/tensorboard#2942).
@@ -189,5 +197,21 @@ mod tests {
         let verdicts =
             [0, 1].map(|at| writers.judge(&paths[at], inode(&files[at].metadata().unwrap())));
         assert_eq!(verdicts, [Verdict::Own, Verdict::Unknown]);
+    }
+
+    #[test]
+    fn a_working_directory_counts_once_its_process_has_executed_a_command() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut command = Command::new("cat");
+        command.current_dir(&dir).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.spawn().unwrap();
+        // `spawn` can return before `/proc` shows the new program.
+        child.stdin.as_mut().unwrap().write_all(b"x").unwrap();
+        child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        let started = Process::with_pid(child.id().cast_signed()).unwrap();
+        let mut writers = Writers::new(Some(String::from("gpu1")));
+        writers.sample(&[Process::current().unwrap(), started]);
+        child.kill().and_then(|()| child.wait()).unwrap();
+        assert_eq!(Vec::from_iter(writers.dirs), [dir.path().canonicalize().unwrap()]);
     }
 }
