@@ -90,8 +90,11 @@ impl Places {
         self.private.iter().any(|it| path.starts_with(it))
     }
 
-    /// Returns the path below a private directory, if `path` leads to that directory in another way. A resumed job, for example, sees
-    /// its working directory at an [earlier path](crate::data::earlier_path). The other methods need this form of a path. Blocks.
+    /// If `path` reaches a private directory through a bind mount or a symbolic link, returns the same file under that directory's own
+    /// path. Otherwise returns `path`. Blocks.
+    ///
+    /// The other methods compare paths as text, so call this first. A resumed job's working directory is such a bind mount, at its
+    /// [earlier path](crate::data::earlier_path).
     pub fn resolve(&self, path: PathBuf) -> PathBuf {
         if self.private.is_empty() || self.is_private(&path) {
             return path;

@@ -15,7 +15,8 @@ use drigs_core::model::Sort as _;
 
 /// Maximum number of directories in one pass.
 const MAX_DIRS: usize = 20_000;
-/// Number of directories that a pass visits even after its deadline, so that a busy machine misses no log in a small tree.
+/// A pass ignores its deadline until it has visited this many directories. On a busy machine, the deadline could otherwise expire
+/// before even a small tree has been searched.
 const MIN_DIRS: usize = 32;
 /// Maximum number of subdirectories that are remembered in one pass.
 const MAX_LISTED: usize = 50_000;
