@@ -1,7 +1,7 @@
 //! Records with inotify what scans would miss: how often a node writes each file, and which directories it renames or deletes.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     ffi::OsStr,
     fs::File,
     io::{self, BufRead as _, BufReader, Write as _},
@@ -22,6 +22,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::super::changes::{Micros, Move, SECOND, hash, micros};
+use super::found::{Event, Found, Listed};
 use crate::agent::staging::user;
 use crate::data::checkpoint_dir::names::series;
 use crate::system::{account::Account, sys};
@@ -66,9 +67,9 @@ struct Recorder {
     patterns: Vec<PathBuf>,
     inotify: Option<Arc<OwnedFd>>,
     directories: BTreeMap<i32, PathBuf>,
-    /// The files that were found in a new directory before its events could arrive, and are already counted. The value says that the
-    /// event of their opening is still to come.
-    found: BTreeMap<PathBuf, bool>,
+    found: Found,
+    /// The directories that were listed with a new name, until the event of that renaming arrives.
+    renamed: BTreeSet<PathBuf>,
     /// The cookie of the last move, if that may be the first half of a renaming.
     cookie: Option<u32>,
     recorded: Recorded,
@@ -120,7 +121,8 @@ impl Journal {
             patterns: patterns.collect(),
             inotify: None,
             directories: BTreeMap::new(),
-            found: BTreeMap::new(),
+            found: Found::default(),
+            renamed: BTreeSet::new(),
             cookie: None,
             recorded: Recorded { writes, ..Recorded::default() },
             log: None,
@@ -223,6 +225,15 @@ impl Recorder {
     }
 
     fn catch_up(&mut self) {
+        self.read_batch();
+        // The job may create its directory, or delete it and create it again.
+        if !self.directories.values().any(|it| it.as_os_str().is_empty()) {
+            self.watch(PathBuf::new(), Delay::Created);
+            self.read_batch();
+        }
+    }
+
+    fn read_batch(&mut self) {
         let Some(inotify) = self.inotify.clone() else { return };
         let mut buffer = [MaybeUninit::uninit(); 16 << 10];
         let mut reader = inotify::Reader::new(inotify.as_fd(), &mut buffer);
@@ -230,9 +241,9 @@ impl Recorder {
             let name = OsStr::from_bytes(event.file_name().map_or(&[], |it| it.to_bytes()));
             self.handle(event.wd(), Path::new(name), event.events(), event.cookie());
         }
-        // The job may create its directory, or delete it and create it again.
-        if !self.directories.values().any(|it| it.as_os_str().is_empty()) {
-            self.watch(PathBuf::new(), Delay::Created);
+        self.found.end_batch();
+        if !std::mem::take(&mut self.renamed).is_empty() {
+            self.recorded.problem.get_or_insert_with(|| MISSED_RENAMING.into());
         }
     }
 
@@ -249,29 +260,16 @@ impl Recorder {
             return;
         }
         let (path, now) = (parent.join(name), micros(SystemTime::now()));
-        let is_followed = self.is_followed(&path) && !name.as_os_str().is_empty();
-        if event == ReadFlags::OPEN {
-            return self.on_open(&path);
+        let Some(kind) = kind_of(event) else { return };
+        if name.as_os_str().is_empty() || !self.is_followed(&path) {
+            return;
         }
-        match event.contains(ReadFlags::ISDIR) {
-            _ if !is_followed || event.contains(ReadFlags::OPEN) => {}
-            true => self.on_directory(path, event, cookie, now),
-            false if event.contains(ReadFlags::CREATE) => {
-                self.found.entry(path).and_modify(|it| *it = true);
+        if !event.contains(ReadFlags::ISDIR) {
+            if self.found.handle(&path, kind, now) {
+                self.count(&path, now);
             }
-            false if event.intersects(ReadFlags::CLOSE_WRITE | ReadFlags::MOVED_TO) => {
-                if self.found.remove(&path).is_none() {
-                    self.count(&path, now);
-                }
-            }
-            false => _ = self.found.remove(&path),
-        }
-    }
-
-    /// Once a [found](Self::found) file is opened again, its next close is that of another write.
-    fn on_open(&mut self, path: &Path) {
-        if self.found.remove(path) == Some(true) {
-            self.found.insert(path.to_owned(), false);
+        } else if matches!(kind, Event::Created | Event::Replaced | Event::Removed) {
+            self.on_directory(path, event, cookie, now);
         }
     }
 
@@ -280,13 +278,14 @@ impl Recorder {
         let last = self.recorded.moves.last();
         let new = if event.intersects(ReadFlags::DELETE | ReadFlags::MOVED_FROM) {
             self.directories.retain(|_, it| !it.starts_with(&path));
-            self.found.retain(|it, _| !it.starts_with(&path));
+            self.found.remove_dir(&path);
             self.cookie = event.contains(ReadFlags::MOVED_FROM).then_some(cookie);
             let at = last.map_or(now, |it| now.max(it.at + 1));
             Some(Move { at, from: path.into(), to: None, until: at })
         } else {
             let is_renamed =
                 event.contains(ReadFlags::MOVED_TO) && self.cookie.take() == Some(cookie);
+            self.renamed.remove(&path);
             let new = last
                 .filter(|_| is_renamed)
                 .map(|it| Move { to: Some(path.clone().into()), ..it.clone() });
@@ -309,6 +308,8 @@ impl Recorder {
         while let Some((dir, has_changed)) = pending.pop() {
             let Some(opened) = self.open(&dir) else { continue };
             match self.add_watch(&opened) {
+                // The listing of a parent and its events can both show a new directory.
+                Ok(watch) if self.directories.get(&watch) == Some(&dir) => continue,
                 Ok(watch) => _ = self.directories.insert(watch, dir.clone()),
                 Err(Errno::NOSPC | Errno::NOMEM) => {
                     let problem =
@@ -329,19 +330,24 @@ impl Recorder {
                     }),
                 };
                 if entry.file_type().is_ok_and(|it| it.is_dir()) {
-                    // A renaming changes only the first of these times.
-                    let is_renamed = |it: Metadata| {
-                        (it.ctime(), it.ctime_nsec()) > (it.mtime(), it.mtime_nsec())
-                    };
-                    if matches!(delay, Delay::Created) && entry.metadata().is_ok_and(is_renamed) {
-                        self.recorded.problem.get_or_insert_with(|| MISSED_RENAMING.into());
+                    if matches!(delay, Delay::Created)
+                        && entry.metadata().is_ok_and(|it| is_renamed(&it))
+                    {
+                        self.renamed.insert(path.clone());
                     }
                     pending.push((path, has_changed || is_new));
                     continue;
                 }
                 if is_new && self.found.len() < MAX_ENTRIES {
                     self.count(&path, now);
-                    self.found.insert(path.clone(), false);
+                    let listed = match delay {
+                        Delay::Created if entry.metadata().is_ok_and(|it| it.len() == 0) => {
+                            Listed::Empty(now)
+                        }
+                        Delay::Created => Listed::Written,
+                        Delay::Start | Delay::Moved | Delay::Restart(_) => Listed::Old,
+                    };
+                    self.found.add(path.clone(), listed);
                 }
                 if matches!(delay, Delay::Restart(_)) && (has_changed || is_new) {
                     self.recorded
@@ -361,8 +367,7 @@ impl Recorder {
     /// inotify merges equal events that follow each other, so the opening of a file has to separate two of its writes.
     fn add_watch(&self, dir: &Dir) -> Result<i32, Errno> {
         let inotify = self.inotify.as_ref().filter(|_| self.directories.len() < MAX_ENTRIES);
-        let events =
-            WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::CLOSE_WRITE;
+        let events = WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::CLOSE;
         let path = format!("/proc/self/fd/{}", dir.as_raw_fd());
         inotify::add_watch(
             inotify.ok_or(Errno::NOSPC)?,
@@ -382,15 +387,47 @@ impl Recorder {
     }
 }
 
+fn kind_of(event: ReadFlags) -> Option<Event> {
+    let kinds = [
+        (ReadFlags::CREATE, Event::Created),
+        (ReadFlags::OPEN, Event::Opened),
+        (ReadFlags::CLOSE_NOWRITE, Event::ClosedAfterReading),
+        (ReadFlags::CLOSE_WRITE, Event::ClosedAfterWriting),
+        (ReadFlags::MOVED_TO, Event::Replaced),
+        (ReadFlags::DELETE | ReadFlags::MOVED_FROM, Event::Removed),
+    ];
+    kinds.into_iter().find(|it| event.intersects(it.0)).map(|it| it.1)
+}
+
+/// Whether a new directory was renamed. That changes only the first of these times, and so does its deletion.
+fn is_renamed(dir: &Metadata) -> bool {
+    (dir.ctime(), dir.ctime_nsec()) > (dir.mtime(), dir.mtime_nsec()) && dir.nlink() > 0
+}
+
 fn slot(path: &Path) -> u64 {
     hash(series(&path.to_string_lossy()).as_bytes())
 }
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
+    use std::{
+        fs,
+        io::Read as _,
+        process::{Command, Stdio},
+    };
 
     use super::*;
+
+    /// Files are written in another process. In this one, a concurrent test could fork with them open, which would delay their closing.
+    fn job(dir: &Path, script: &str) -> Command {
+        let mut command = Command::new("sh");
+        command.args(["-ec", script]).current_dir(dir);
+        command
+    }
+
+    fn run(dir: &Path, script: &str) {
+        assert!(job(dir, script).status().unwrap().success());
+    }
 
     #[test]
     fn every_write_and_move_is_recorded_however_quick_and_the_moves_survive_a_restart() {
@@ -398,13 +435,11 @@ mod tests {
         let start =
             || Journal::start(top.path().into(), &[String::from("./out")], log.path(), None);
         let (journal, path) = (start(), |name: &str| top.path().join(name));
-        let write = || fs::write(path("out/one/shard1.pt"), "x").unwrap();
-        fs::create_dir_all(path("out/one")).unwrap();
-        write();
+        run(top.path(), "mkdir -p out/one; echo x > out/one/shard1.pt");
         // Two writes before a new directory is watched would count as one.
         journal.read();
         let delayed_thread = journal.0.lock();
-        (2..=20).for_each(|_| write());
+        run(top.path(), &"echo x > out/one/shard1.pt\n".repeat(19));
         drop(delayed_thread);
         fs::create_dir_all(path("out/tmp/deep"))
             .and_then(|()| fs::create_dir(path("other")))
@@ -427,6 +462,47 @@ mod tests {
     }
 
     #[test]
+    fn what_the_listing_of_a_new_directory_and_its_events_both_show_is_recorded_once() {
+        let (top, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let journal = Journal::start(top.path().into(), &[], &data.path().join("log"), None);
+        let path = |name: &str| top.path().join(name);
+        let mut recorder = journal.0.lock();
+        fs::create_dir(path("out")).unwrap();
+        // The job is quicker than the listing that follows this watch.
+        recorder.add_watch(&recorder.open(Path::new("out")).unwrap()).unwrap();
+        run(&path("out"), "mkdir one tmp; echo x > one/a; echo x > tmp/a");
+        std::thread::sleep(crate::system::clock::CLOCK_TICK * 2);
+        fs::rename(path("out/tmp"), path("out/two")).unwrap();
+        recorder.catch_up();
+        drop(recorder);
+
+        let recorded = journal.read();
+        let counts = ["out/one/a", "out/two/a"].map(|it| recorded.writes(Path::new(it)).count);
+        assert_eq!((counts, recorded.problem, recorded.moves.len()), ([1, 1], None, 1));
+    }
+
+    #[test]
+    fn a_listed_file_may_be_read_while_it_is_written_and_replaced_later() {
+        let (top, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let journal = Journal::start(top.path().into(), &[], &data.path().join("log"), None);
+        let delayed_thread = journal.0.lock();
+        let script =
+            "mkdir out; cd out; echo x > replaced; exec 3> open; echo x >&3; echo; read line
+            cat open; echo y > new; mv new replaced";
+        let mut job = job(top.path(), script);
+        let mut job = job.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        job.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        drop(delayed_thread);
+        journal.read();
+        job.stdin.as_mut().unwrap().write_all(b"\n").unwrap();
+        assert!(job.wait().unwrap().success());
+
+        let counts =
+            ["out/open", "out/replaced"].map(|it| journal.read().writes(Path::new(it)).count);
+        assert_eq!(counts, [1, 2]);
+    }
+
+    #[test]
     fn a_renaming_in_a_directory_that_is_not_watched_yet_is_reported() {
         for is_renamed in [false, true] {
             let (top, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -446,7 +522,7 @@ mod tests {
     fn a_restart_keeps_the_counts_and_marks_only_what_changed_meanwhile() {
         let (top, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let start = || Journal::start(top.path().into(), &[], &data.path().join("log"), None);
-        let write = |name: &str| fs::write(top.path().join(name), "x").unwrap();
+        let write = |name: &str| run(top.path(), &format!("echo x > {name}"));
         let counts = |journal: &Journal| {
             let all = ["given", "same", "changed"].map(|it| journal.read().writes(Path::new(it)));
             all.map(|it| (it.count, it.is_undercounted))

@@ -3,6 +3,7 @@
 mod artifacts;
 mod combine;
 mod contents;
+mod found;
 mod journal;
 mod link;
 mod live_copy;
