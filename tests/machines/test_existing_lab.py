@@ -46,7 +46,9 @@ class ExistingLab(MachinesTest):
         for machine in (a, b):
             wait_for("the new port", lambda it=machine: self.health(it, it.name, 8100))
             self.assertIn(":61000 ", machine.shell("ss -ltn"))
-        self.assertNotIn("port", [it["kind"] for it in a.json("status")["problems"]])
+        self.assertNotIn("has no dashboard", a.drigs("status", check=False).stdout)
+        # The calls that failed while b's controller restarted are a problem until a has reported again.
+        wait_for("no problem with a port", lambda: all(it["kind"] != "port" for it in a.json("status")["problems"]))
 
     def test_the_certificate_follows_the_machines_names(self):
         """Clients use the short or the full name (wazuh/wazuh#37242), which may be unusual (hashicorp/vault#31925, Azure/iotedge#802)."""
