@@ -8,7 +8,6 @@
 /// Re-exports items under their released names: `deprecated_aliases! { path::NewName as OldName }`.
 macro_rules! deprecated_aliases {
     ($($new:path as $old:ident),* $(,)?) => {$(
-        #[doc(hidden)]
         #[deprecated = concat!("use `", stringify!($new), "`")]
         pub use $new as $old;
     )*};
@@ -17,7 +16,6 @@ macro_rules! deprecated_aliases {
 mod exports;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
-#[doc(hidden)]
 pub mod role;
 
 pub use self::exports::{

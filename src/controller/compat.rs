@@ -36,49 +36,41 @@ drigs_core::deprecated_methods! {
 }
 
 impl Leases {
-    #[doc(hidden)]
     #[deprecated = "use `readings.record_health`"]
     pub fn record_health(&mut self, worker: WorkerId, unhealthy: Option<String>) {
         self.readings.record_health(worker, unhealthy)
     }
 
-    #[doc(hidden)]
     #[deprecated = "use `readings.unhealthy`"]
     pub fn unhealthy(&self) -> &BTreeMap<WorkerId, String> {
         self.readings.unhealthy()
     }
 
-    #[doc(hidden)]
     #[deprecated = "use `readings.record_isolation`"]
     pub fn record_isolation(&mut self, worker: WorkerId, isolation: Option<&Isolation>) {
         self.readings.record_isolation(worker, isolation)
     }
 
-    #[doc(hidden)]
     #[deprecated = "use `readings.isolation`"]
     pub fn isolation(&self, worker: WorkerId) -> Option<&Isolation> {
         self.readings.isolation(worker)
     }
 
-    #[doc(hidden)]
     #[deprecated = "use `readings.record_gpus`"]
     pub fn record_gpus(&mut self, worker: WorkerId, usage: &[GpuUsage], trouble: Option<&String>) {
         self.readings.record_gpus(worker, usage, trouble)
     }
 
-    #[doc(hidden)]
     #[deprecated = "use `readings.usage`"]
     pub fn usage(&self, worker: WorkerId) -> &[GpuUsage] {
         self.readings.usage(worker)
     }
 
-    #[doc(hidden)]
     #[deprecated = "use `readings.gpu_trouble`"]
     pub fn gpu_trouble(&self, worker: WorkerId) -> Option<&str> {
         self.readings.gpu_trouble(worker)
     }
 
-    #[doc(hidden)]
     #[deprecated = "use `readings.vram`"]
     pub fn vram(&self) -> &Arc<BTreeMap<GpuUuid, MeasuredVram>> {
         self.readings.vram()
@@ -86,7 +78,6 @@ impl Leases {
 }
 
 impl raft::Raft {
-    #[doc(hidden)]
     #[deprecated = "use `controller::History::new`"]
     pub fn history(&self) -> History {
         History::new(self)
@@ -94,7 +85,6 @@ impl raft::Raft {
 }
 
 impl BlockingExecutor {
-    #[doc(hidden)]
     #[deprecated = "use `spawn_actor`"]
     pub fn employ<R: Send + 'static>(
         &self,
@@ -107,7 +97,6 @@ impl BlockingExecutor {
 }
 
 impl<R: 'static> Mailbox<R> {
-    #[doc(hidden)]
     #[deprecated = "use `send`"]
     pub fn hand_in(&self, request: R) -> Result<(), R> {
         self.send(request)

@@ -11,7 +11,6 @@ use crate::state;
 macro_rules! deprecated_methods {
     ($(impl $type:ty { $(fn $old:ident($($arg:ident: $arg_type:ty),*) $(-> $result:ty)? = $new:ident;)* })*) => {$(
         impl $type {$(
-            #[doc(hidden)]
             #[deprecated = concat!("use `", stringify!($new), "`")]
             pub fn $old($($arg: $arg_type),*) $(-> $result)? {
                 Self::$new($($arg),*)
@@ -24,7 +23,6 @@ macro_rules! deprecated_methods {
 macro_rules! deprecated_constants {
     ($(impl $type:ty { const $old:ident: $value_type:ty = $new:ident; })*) => {$(
         impl $type {
-            #[doc(hidden)]
             #[deprecated = concat!("use `", stringify!($new), "`")]
             pub const $old: $value_type = Self::$new;
         }

@@ -1,6 +1,5 @@
 //! The gRPC transport: generated messages and their conversions, clients, servers, TLS and name resolution.
 
-#[doc(hidden)]
 pub mod access {
 
     deprecated_aliases! {
@@ -13,7 +12,6 @@ pub mod access {
     }
 }
 
-#[doc(hidden)]
 pub mod account {
     pub use drigs_client::rpc::account::current_user;
 
@@ -22,7 +20,6 @@ pub mod account {
     }
 }
 
-#[doc(hidden)]
 pub mod admit {
     pub use drigs_client::rpc::admit::{Admit, AdmitWorker, WorkerPrincipal};
 }
@@ -43,17 +40,14 @@ pub mod connector {
     }
 }
 
-#[doc(hidden)]
 pub mod hub_client {
     pub use drigs_client::rpc::hub_client::{HubClient, Session};
 }
 
-#[doc(hidden)]
 pub mod peer {
     pub use drigs_client::rpc::peer::Peer;
 }
 
-#[doc(hidden)]
 pub mod proxy {
     pub use drigs_client::rpc::proxy::Proxy;
 }
@@ -63,12 +57,10 @@ pub mod secret {
     pub use drigs_client::rpc::secret::{Secret, read_file};
 }
 
-#[doc(hidden)]
 pub mod server {
     pub use drigs_client::rpc::server::{Hub, Inbound, LogUpload, Outbound, Services, serve};
 }
 
-#[doc(hidden)]
 pub mod session {
     pub use drigs_client::rpc::session::{
         ControllerMessage, Hello, RegisterWorker, Report, Welcome, WorkerMessage,

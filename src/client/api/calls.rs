@@ -118,7 +118,6 @@ declare_calls! {
     }
 
     /// For controllers: tells the leader about one gateway's requests to the services that sleep.
-    #[doc(hidden)]
     Unary ReportTraffic for Admin: fn report_traffic(report: super::services::TrafficReport) -> () {
         CallInfo { audit_target: None, ..CallInfo::write("report traffic", "") }
     }
@@ -183,19 +182,16 @@ declare_calls! {
     }
 
     /// Returns how many jobs would lose their stored data at once under this retention period, and its size in bytes.
-    #[doc(hidden)]
     Unary PreviewRetention for Admin: fn preview_retention(retention: Duration) -> (u64, u64) {
         CallInfo::read("change settings", &Consistency::Linearizable)
     }
 
     /// Asks the workers of a job's attempts for their output files.
-    #[doc(hidden)]
     Slow ListOutput for User: fn output_files(filter: OutputFilter) -> OutputReport {
         CallInfo { owned_job: Some(filter.job), ..CallInfo::read("list output files", &Consistency::Linearizable) }
     }
 
     /// Stores output files of a job's ended attempts. The work goes on while the call is repeated.
-    #[doc(hidden)]
     Slow StoreOutput for User: fn store_output(request: StoreRequest) -> StoreProgress {
         CallInfo { owned_job: Some(request.job), ..CallInfo::read("store output files", &Consistency::Linearizable) }
     }
@@ -219,7 +215,6 @@ declare_calls! {
     }
 
     /// Sets cluster time back to the voters' clocks, if it is ahead of them.
-    #[doc(hidden)]
     Unary ResetTime for Admin: fn reset_time() -> () {
         CallInfo { read_barrier: true, ..CallInfo::write("set the time back", "") }
     }
@@ -245,7 +240,6 @@ declare_calls! {
     }
 
     /// Grants a user read access to a job, or revokes it. The name `*` stands for everyone.
-    #[doc(hidden)]
     Unary SetReader for User: fn set_reader(job: JobId, reader: UserName, allow: bool) -> () {
         let action = if *allow { "grant access to jobs" } else { "revoke access to jobs" };
         let write = CallInfo::write(action, format!("{job} for {reader}"));
@@ -391,7 +385,6 @@ pub trait Handler: Send + Sync + 'static {
     }
 
     /// Returns the value of [`Api::restricted_user`].
-    #[doc(hidden)]
     fn caller_user(&self) -> Option<UserName> {
         None
     }
@@ -446,7 +439,6 @@ impl SubmitRequest {
     ///
     /// # Errors
     /// There are more than [`MAX_BATCH`](Self::MAX_BATCH).
-    #[doc(hidden)]
     pub fn check_batch(jobs: usize) -> Result<(), ApiError> {
         let limit = Self::MAX_BATCH;
         let message = || format!("the batch has {jobs} jobs; the limit is {limit}, so split it");
@@ -565,7 +557,6 @@ impl FromStr for TargetRef {
 
 impl TargetRef {
     /// Returns the task's index, or `None` for a whole job.
-    #[doc(hidden)]
     pub fn index(self) -> Option<u32> {
         match self {
             TargetRef::Job(_) => None,

@@ -69,7 +69,6 @@ pub async fn from_artifacts(api: &dyn Api, input: &Input) -> blob::Result<Datase
 ///
 /// # Errors
 /// As for [`from_artifacts`].
-#[doc(hidden)]
 pub async fn from_job(
     api: &dyn Api,
     input: &Input,
@@ -163,7 +162,6 @@ fn is_manifest(path: &Path) -> bool {
 ///
 /// # Errors
 /// The files cannot be stored.
-#[doc(hidden)]
 pub async fn store_output(
     api: &dyn Api,
     request: StoreRequest,

@@ -79,7 +79,6 @@ pub struct CallInfo {
 
 impl CallInfo {
     /// Whether the call changes the cluster, and so carries a [key](super::write_key).
-    #[doc(hidden)]
     pub fn is_write(&self) -> bool {
         self.audit_target.is_some() && self.routing == Routing::Leader
     }
@@ -145,7 +144,6 @@ macro_rules! declare_calls {
             }
 
             /// Returns the lowest role that may make the call.
-            #[doc(hidden)]
             pub fn role(self) -> Role {
                 match self {
                     $(Method::$name => Role::$role,)+
@@ -229,7 +227,6 @@ macro_rules! declare_calls {
             }
 
             /// On a controller, returns the caller's user unless the caller is an admin, who can act as any user.
-            #[doc(hidden)]
             fn restricted_user(&self) -> Option<UserName> {
                 None
             }

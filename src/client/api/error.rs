@@ -36,7 +36,6 @@ pub enum ErrorReason {
     /// The worker that has a task's output is not connected, or does not answer.
     WorkerUnreachable,
     /// The write arrived after a later one of its client, and was not applied.
-    #[doc(hidden)]
     Superseded,
 }
 
@@ -171,12 +170,10 @@ impl ApiError {
         ApiError { kind, message: message.into(), at: None, reason: None }
     }
 
-    #[doc(hidden)]
     pub fn with_reason(self, reason: ErrorReason) -> Self {
         ApiError { reason: Some(reason), ..self }
     }
 
-    #[doc(hidden)]
     pub fn is_superseded(&self) -> bool {
         self.reason == Some(ErrorReason::Superseded)
     }

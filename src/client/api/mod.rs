@@ -27,7 +27,6 @@ pub mod metrics;
 pub mod notify;
 pub mod offline;
 pub mod output;
-#[doc(hidden)]
 pub mod output_files;
 pub mod records;
 pub mod results;

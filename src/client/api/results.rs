@@ -16,7 +16,6 @@ pub const PRIVATE: &str = "the results are private";
 /// The [axis](Curve::axis) of values in lines without a step.
 pub const LINE_AXIS: &str = "line";
 /// Maximum number of points of one curve.
-#[doc(hidden)]
 pub const MAX_POINTS: usize = 1000;
 const MAX_TOTAL_POINTS: usize = 12_000;
 
@@ -83,7 +82,6 @@ pub fn number(text: &str) -> Option<Number> {
 
 impl TaskCurves {
     /// Adds the points of an earlier attempt that these curves do not [replace](Curve::continue_from).
-    #[doc(hidden)]
     pub fn continue_from(&mut self, earlier: TaskCurves) {
         let mut is_used = self.curves.is_empty();
         for curve in earlier.curves {
@@ -103,7 +101,6 @@ impl TaskCurves {
     }
 
     /// [Thins](Curve::thin) each curve to its share of the task's points.
-    #[doc(hidden)]
     pub fn thin(&mut self) {
         let count = self.curves.iter().filter(|it| it.steps.len() > 1).count();
         let limit = MAX_POINTS.min(MAX_TOTAL_POINTS / count.clamp(1, MAX_CURVES));
@@ -113,7 +110,6 @@ impl TaskCurves {
 
 impl Curve {
     /// Adds a point after those with the same or a lower step.
-    #[doc(hidden)]
     pub fn insert(&mut self, step: f64, value: f64) {
         let at = self.steps.partition_point(|it| *it <= step);
         self.steps.insert(at, step);
@@ -122,7 +118,6 @@ impl Curve {
 
     /// Adds the points that an earlier attempt has before this curve's first step, and returns whether there are any. Each curve has
     /// its own first step, because trainers write some values at step 0 whenever they start.
-    #[doc(hidden)]
     pub fn continue_from(&mut self, mut earlier: Curve) -> bool {
         earlier.truncate(self.steps.first().copied().unwrap_or(f64::INFINITY));
         let is_used = !earlier.steps.is_empty();
@@ -134,7 +129,6 @@ impl Curve {
 
     /// Drops points if this has more than `limit`, which must be at least 8. Keeps the first and the last point. In each of some
     /// equal ranges, it keeps the lowest value, the highest, and the first that is not finite.
-    #[doc(hidden)]
     pub fn thin(&mut self, limit: usize) {
         if self.steps.len() <= limit {
             return;
@@ -166,7 +160,6 @@ impl Curve {
     }
 
     /// Drops the points from `step` on.
-    #[doc(hidden)]
     pub fn truncate(&mut self, step: f64) {
         let kept = self.steps.partition_point(|it| *it < step);
         self.steps.truncate(kept);

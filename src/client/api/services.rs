@@ -73,7 +73,6 @@ impl ServiceList {
 
     /// Makes the gateway URLs usable by replacing a wildcard address such as `0.0.0.0` with the given host. A wildcard appears when
     /// the cluster's only controller listens on all interfaces, and so does not know which host name its clients use.
-    #[doc(hidden)]
     pub fn replace_wildcard_host(&mut self, host: &str) {
         for url in &mut self.gateways {
             if let Some((scheme, address)) = url.split_once("://")

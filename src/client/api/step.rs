@@ -19,11 +19,9 @@ pub const LOCAL_SOCKET: &str = "DRIGS_STEP_SOCKET";
 /// a step's task, because command lines are visible to other users.
 pub const PRIVATE_PREFIX: &str = "DRIGS_STEP_";
 /// A part of the path of each directory in which a worker keeps compiled code.
-#[doc(hidden)]
 pub const COMPILE_CACHE_MARK: &str = ".drigs-compiled";
 
 /// Whether a variable's value is such a directory, which is valid only for one attempt on one node.
-#[doc(hidden)]
 pub fn is_compile_cache(value: &str) -> bool {
     // A list of paths also has the user's own.
     value.starts_with('/') && value.contains(COMPILE_CACHE_MARK) && !value.contains([',', ':'])

@@ -31,7 +31,6 @@ pub enum StreamTarget {
     /// worker keeps it.
     Files(String),
     /// The attempt's output files, also after it has ended.
-    #[doc(hidden)]
     Output(super::output_files::WorkerRequest),
 }
 
@@ -89,13 +88,11 @@ struct Buffer {
 }
 
 impl StreamTarget {
-    #[doc(hidden)]
     pub fn is_port(&self) -> bool {
         matches!(self, StreamTarget::Port(_))
     }
 
     /// Whether the target outlasts the attempt's processes.
-    #[doc(hidden)]
     pub fn is_on_disk(&self) -> bool {
         matches!(self, StreamTarget::Files(_) | StreamTarget::Output(_))
     }
@@ -155,18 +152,15 @@ impl Duplex {
     }
 
     /// Returns the error with which the stream was aborted, if it was.
-    #[doc(hidden)]
     pub fn error(&self) -> Option<ApiError> {
         self.0.pipe.error.get().cloned()
     }
 
     /// Returns another handle to the same end of the stream. That end stays open until all its handles are dropped.
-    #[doc(hidden)]
     pub fn share(&self) -> Duplex {
         Duplex(self.0.clone())
     }
 
-    #[doc(hidden)]
     pub fn monitor(&self) -> Monitor {
         Monitor { pipe: self.0.pipe.clone(), side: self.0.side }
     }
@@ -286,7 +280,6 @@ impl Monitor {
     }
 
     /// Resolves when both ends of the stream have been dropped.
-    #[doc(hidden)]
     pub async fn released(&self) {
         for end in &self.pipe.dropped {
             end.cancelled().await;
@@ -295,7 +288,6 @@ impl Monitor {
 
     /// Returns the total number of bytes received, or `None` if there is unread data or the peer has finished sending. If two calls
     /// return the same number, the stream was idle between them.
-    #[doc(hidden)]
     pub fn idle_position(&self) -> Option<u64> {
         let buffer = self.pipe.buffer(1 - self.side);
         (buffer.frames.is_empty() && !buffer.eof).then_some(buffer.written)

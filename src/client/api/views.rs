@@ -46,20 +46,16 @@ pub struct JobView {
     #[serde(default, skip_serializing_if = "is_default")]
     pub asleep: bool,
     /// The first [`JobView::MAX_COMMAND_BYTES`] of the command. `None` if the job is private.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub command: Option<String>,
     /// The name of the directory from which the job was submitted. `None` if there is none, or the job is private.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<String>,
     /// The users whom the owner has granted read access; see [`Readers`].
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub readers: Vec<UserName>,
     /// A line `NAME=VALUE` for each value of the job's sweep, up to [`JobView::MAX_SWEEP_BYTES`]. `None` if the job is private, or
     /// the leader is too old to report it.
-    #[doc(hidden)]
     #[serde(skip)]
     pub sweep_values: Option<String>,
 }
@@ -78,20 +74,16 @@ pub struct TaskCountsView {
 
 impl JobView {
     /// With this and [`Self::MAX_SWEEP_BYTES`], the largest page of jobs fits in one message.
-    #[doc(hidden)]
     pub const MAX_COMMAND_BYTES: usize = 512;
-    #[doc(hidden)]
     pub const MAX_SWEEP_BYTES: usize = 512;
 
     /// Whether `user` is the job's owner or one of its [`Readers`].
-    #[doc(hidden)]
     pub fn is_readable_by(&self, user: &UserName) -> bool {
         self.user == *user || Readers::includes(&self.readers, user)
     }
 
     /// Returns the code that users see as the reason why the job is waiting. Released clients reject a new [`WaitReason`], so
     /// `ASLEEP` is none.
-    #[doc(hidden)]
     pub fn reason_code(&self) -> Option<&'static str> {
         if self.asleep { Some("ASLEEP") } else { self.reason.map(WaitReason::as_str) }
     }
@@ -169,7 +161,6 @@ pub struct TaskView {
     pub latest_end: Option<Timestamp>,
     /// The number of the last attempt that ran, if the task has waited for another since and that one has not started.
     #[serde(skip)]
-    #[doc(hidden)]
     pub earlier_run: Option<u32>,
 }
 
@@ -260,7 +251,6 @@ pub struct GpuView {
     pub vram_guard: Option<String>,
     /// The programs outside DRIGS that use the most VRAM, largest first.
     #[serde(default)]
-    #[doc(hidden)]
     pub foreign_programs: Vec<ForeignProgram>,
 }
 

@@ -11,7 +11,6 @@ mod archive;
 mod chunk_ref;
 mod copy;
 mod download;
-#[doc(hidden)]
 pub mod edits;
 mod entry;
 mod error;
@@ -22,7 +21,6 @@ pub mod fuzz;
 mod links;
 mod live;
 pub mod log;
-#[doc(hidden)]
 pub mod output;
 mod pack;
 mod snapshot;

@@ -124,7 +124,6 @@ impl StoredFiles {
     ///
     /// # Errors
     /// As for [`find`](Self::find).
-    #[doc(hidden)]
     pub async fn find_or_output(
         api: &dyn Api,
         filter: StoredFilter,
@@ -142,7 +141,6 @@ impl StoredFiles {
     ///
     /// # Errors
     /// The cluster is unreachable.
-    #[doc(hidden)]
     pub async fn find_output(
         api: &dyn Api,
         filter: StoredFilter,
@@ -161,7 +159,6 @@ impl StoredFiles {
     }
 
     /// Leaves out the tasks of which only some output files are stored. Returns `None` if that leaves nothing.
-    #[doc(hidden)]
     pub fn only_complete(mut self) -> Option<StoredFiles> {
         self.trees.retain(|(key, _)| !self.partial.contains(&key.task));
         Some(self).filter(|it| !it.trees.is_empty())

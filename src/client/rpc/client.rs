@@ -97,7 +97,6 @@ impl Client {
     }
 
     /// Orders this client's writes with those of the account's other processes, so that consecutive commands count as one client.
-    #[doc(hidden)]
     #[must_use]
     pub fn of_account(self) -> Client {
         *self.sender.writes.lock() = Sequence::of_account();
@@ -106,7 +105,6 @@ impl Client {
 
     /// Returns a dialer, which opens separate connections for bulk data. It uses this client's token and known controller
     /// addresses.
-    #[doc(hidden)]
     pub fn dialer(&self) -> Dialer {
         self.dialer.set_members(self.sender.route.members());
         self.dialer.clone()

@@ -64,7 +64,6 @@ impl Connector {
         }
     }
 
-    #[doc(hidden)]
     pub fn tls(&self) -> Option<&Tls> {
         match self {
             Connector::Encrypted(tls) => Some(tls),
@@ -75,7 +74,6 @@ impl Connector {
 
     /// Returns the address to open a TCP connection to in order to reach `address`: the HTTP proxy's if one applies, otherwise
     /// `address`.
-    #[doc(hidden)]
     pub fn next_hop<'a>(&'a self, address: &'a str) -> &'a str {
         if let Connector::Proxied(proxy, _) = self
             && proxy.applies_to(address)

@@ -80,7 +80,6 @@ impl Services {
     }
 
     /// Like [`Self::api`], and refuses the requests that need a feature level above `max_level`.
-    #[doc(hidden)]
     pub fn api_up_to(
         self,
         max_level: u32,

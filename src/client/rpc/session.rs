@@ -113,32 +113,23 @@ pub struct Report {
     /// The directory names of the datasets whose download will still take long.
     pub slow_datasets: Vec<String>,
     /// While there are slow datasets: the directory names of the complete ones.
-    #[doc(hidden)]
     pub complete_datasets: Vec<String>,
     /// The running attempts that are still in their setup.
-    #[doc(hidden)]
     pub in_setup: Vec<AttemptId>,
     /// The finished attempts that had filled the disk, and whose newest output files the worker has recently deleted. Each is listed
     /// in many reports.
-    #[doc(hidden)]
     pub deleted: Vec<AttemptId>,
     /// Like `deleted`, for files that have reached the age limit.
-    #[doc(hidden)]
     pub expired: Vec<AttemptId>,
     /// The part of the offered memory that processes outside DRIGS hold.
-    #[doc(hidden)]
     pub outside_memory: Bytes,
     /// The memory that attempts hold beyond their requests.
-    #[doc(hidden)]
     pub excess_memory: Vec<(AttemptId, Bytes)>,
     /// The results of running attempts that have changed since the session's last report.
-    #[doc(hidden)]
     pub results: Vec<(AttemptId, Results)>,
     /// The running coordinated attempts whose setup has ended.
-    #[doc(hidden)]
     pub progress: Vec<(AttemptId, drigs_core::model::Progress)>,
     /// This worker's part of [`View::full_for`](drigs_core::scheduler::View::full_for).
-    #[doc(hidden)]
     pub full_for: Vec<(UserName, String)>,
 }
 
@@ -188,6 +179,5 @@ pub struct Welcome {
     pub maintenance: bool,
     /// See [`Settings::retention`](drigs_core::model::Settings::retention). Older controllers do not send it.
     #[serde(default)]
-    #[doc(hidden)]
     pub retention: Option<Millis>,
 }

@@ -120,13 +120,11 @@ impl TlsArgs {
 
 impl Tls {
     /// Also tells the clusters apart that share this CA.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_known_cluster(self, known: KnownCluster) -> Tls {
         Tls(self.0, Some(Arc::new(known)))
     }
 
-    #[doc(hidden)]
     pub fn known_cluster(&self) -> Option<&Arc<KnownCluster>> {
         self.1.as_ref()
     }
@@ -165,7 +163,6 @@ impl Tls {
     /// Loads the CA certificate from `file` for a client that otherwise knows only the CA's fingerprint. Such a client normally
     /// receives the certificate in the TLS handshake, but older controllers do not send it. Certificates in the file that match no
     /// trusted fingerprint are ignored.
-    #[doc(hidden)]
     pub fn preload_pinned(&self, file: &Path) -> anyhow::Result<()> {
         if let Source::Pinned(verifier, _) = &self.0 {
             verifier.learn(&certificates(file)?);
@@ -174,7 +171,6 @@ impl Tls {
     }
 
     /// Returns the trusted CA certificates. A client that was given only the CA's fingerprint has none until its first connection.
-    #[doc(hidden)]
     pub fn ca_certificates(&self) -> anyhow::Result<Vec<CertificateDer<'static>>> {
         match &self.0 {
             Source::Files(files) => certificates(&files.ca),
@@ -208,7 +204,6 @@ impl Tls {
     }
 
     /// Returns the [trusted CA certificates](Self::ca_certificates) in PEM format.
-    #[doc(hidden)]
     pub fn ca_pem(&self) -> anyhow::Result<String> {
         const BYTES_PER_LINE: usize = 48;
         let mut pem = String::new();

@@ -35,7 +35,6 @@ impl Draft {
 
     /// Like [`over`](Self::over), and either way of giving the number of GPUs also overrides the other. Artifacts that replace
     /// optional ones are required.
-    #[doc(hidden)]
     pub fn over_defaults(self, mut base: Draft) -> Draft {
         base.gpus.take_if(|_| self.gpus_per_node.is_some());
         base.gpus_per_node.take_if(|_| self.gpus.is_some());
@@ -113,7 +112,6 @@ impl Draft {
     }
 
     /// Whether the worker builds an environment for the job.
-    #[doc(hidden)]
     pub fn is_project(&self) -> bool {
         let it = &self.project;
         it.enabled.unwrap_or(
@@ -337,7 +335,6 @@ pub fn absolute(path: &str, directory: Option<&str>) -> Result<String, String> {
 ///
 /// # Errors
 /// The path is relative, and there is no `directory`.
-#[doc(hidden)]
 pub fn image(text: &str, directory: Option<&str>) -> Result<String, String> {
     let is_path = text.starts_with(['/', '.']) || text.ends_with(".sif") || text.ends_with(".sqsh");
     match text.strip_prefix("docker://") {

@@ -81,7 +81,6 @@ impl SpecFlags {
     }
 
     /// Replaces the names of jobs by their IDs.
-    #[doc(hidden)]
     pub fn with_ids(&self, ids: Ids<'_>) -> SpecFlags {
         let mut flags = self.clone();
         for (flag, values) in &mut flags.0 {
@@ -93,7 +92,6 @@ impl SpecFlags {
     }
 
     /// Returns a warning for each size that is so small that its unit is probably missing.
-    #[doc(hidden)]
     pub fn warnings(&self) -> Vec<String> {
         let sizes = flags()
             .filter(|(_, flag)| flag.arg.get_value_names().is_some_and(|it| it[0] == "SIZE"));

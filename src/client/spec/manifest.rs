@@ -43,7 +43,6 @@ impl Manifest {
 
     /// Returns a `pyproject.toml` that states the name, version and requirements in `metadata`, which is the `METADATA` of a build.
     /// A resolver then need not run that build.
-    #[doc(hidden)]
     pub fn with_metadata(&self, metadata: &str) -> String {
         let values = |field: &'static str| {
             let headers = metadata.lines().take_while(|it| !it.is_empty());
@@ -65,7 +64,6 @@ impl Manifest {
     }
 
     /// Returns the parts of `pyproject.toml` that choose packages. The settings of other tools are left out.
-    #[doc(hidden)]
     pub fn requirements(&self) -> String {
         let project =
             ["name", "dependencies", "optional-dependencies", "requires-python", "dynamic"];

@@ -8,7 +8,6 @@ mod constraints;
 pub mod container_home;
 pub mod dependency_file;
 #[cfg(target_os = "linux")]
-#[doc(hidden)]
 pub mod directory_identity;
 mod draft;
 mod entrypoint;
@@ -20,7 +19,6 @@ mod flags;
 mod format;
 pub mod launchers;
 mod manifest;
-#[doc(hidden)]
 pub mod names;
 mod node;
 mod notify;

@@ -152,7 +152,6 @@ impl Rerun<'_> {
     }
 
     /// Gives `spec` the packages of the original, whose ID is `job`, unless its `--resolve-at` is another.
-    #[doc(hidden)]
     pub fn keep_packages(self, job: JobId, spec: &mut JobSpec) {
         let original = self.original.project().environment.as_ref().and_then(|it| it.resolve_at);
         let environment = spec.project.as_mut().and_then(|it| it.environment.as_mut());

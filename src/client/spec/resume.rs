@@ -97,7 +97,6 @@ impl Checkpoints {
     ///
     /// # Errors
     /// As for [`Self::resume`], or the user must choose an attempt.
-    #[doc(hidden)]
     pub fn resume_with(
         &self,
         rerun: Rerun<'_>,

@@ -80,7 +80,6 @@ pub enum Syntax {
 
 impl UpdateDraft {
     /// Returns a warning for each size that is so small that its unit is probably missing.
-    #[doc(hidden)]
     pub fn warnings(&self) -> Vec<String> {
         let sizes = [("--mem", &self.memory), ("--gpu-mem", &self.gpu_memory)].into_iter();
         sizes.filter_map(|(flag, text)| value::missing_unit(flag, text.as_ref()?)).collect()

@@ -91,7 +91,6 @@ impl ControllerServices {
     }
 
     /// Starts the loops that manage a lab's machines. They replace voters that are unreachable for `replace_after`.
-    #[doc(hidden)]
     pub fn start_autopilot(
         &self,
         replace_after: Duration,

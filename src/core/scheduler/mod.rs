@@ -11,7 +11,6 @@ mod backfill;
 mod capacity;
 mod class;
 mod context;
-#[doc(hidden)]
 pub mod directory;
 mod explain;
 mod fair_share;

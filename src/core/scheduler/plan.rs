@@ -21,7 +21,6 @@ pub struct View {
     /// Workers that take only [cleanup jobs](crate::model::JobSpec::CLEANUP_LABEL), each with the reason.
     pub low_disk: BTreeMap<WorkerId, String>,
     /// The workers that take only cleanup jobs from a user, whose output files fill their disks. Each has the reason.
-    #[doc(hidden)]
     pub full_for: BTreeMap<UserName, BTreeMap<WorkerId, String>>,
     /// Time at which this controller became the leader. `drigs explain` uses it to predict when an attempt on an unreachable
     /// worker will be marked lost.

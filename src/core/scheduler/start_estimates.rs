@@ -73,7 +73,6 @@ impl Scenario {
     }
 
     /// Returns the GPU tasks that each worker will probably start next: one for each GPU task that it has, and at least one.
-    #[doc(hidden)]
     pub fn next_tasks(self, is_time_up: &dyn Fn() -> bool) -> BTreeMap<WorkerId, Vec<TaskId>> {
         let Scenario { state: Some(mut state), planner, view, .. } = self else {
             return BTreeMap::new();

@@ -34,7 +34,6 @@ impl State {
     }
 
     /// Returns the [sequence](crate::model::GangCommit::sequence) of a gang's last commit of this kind, or 0.
-    #[doc(hidden)]
     pub fn gang_sequence(&self, id: AttemptId, kind: BlobKind) -> u64 {
         let own = self.task_blobs(id.task, kind).filter(|(key, _)| key.attempt == id.number);
         own.map(|(_, it)| it.sequence).max().unwrap_or(0)
@@ -91,14 +90,12 @@ impl State {
     }
 
     /// Returns the trees of another user's job that `user` may read.
-    #[doc(hidden)]
     pub fn granted_trees(&self, job: JobId, user: &UserName) -> Vec<(&BlobKey, &BlobRef)> {
         let kinds = Readers::KINDS.into_iter().filter(|_| self.is_reader(job, user));
         kinds.flat_map(|kind| self.blobs_of(job, Some(kind))).collect()
     }
 
     /// Returns the trees of other users that the unfinished `job` may download as inputs.
-    #[doc(hidden)]
     pub fn granted_inputs(&self, job: JobId) -> Vec<(&BlobKey, &BlobRef)> {
         let Some(job) = self.jobs.get(&job) else { return Vec::new() };
         let granted =
@@ -155,13 +152,11 @@ impl State {
     }
 
     /// Returns the unfinished jobs that [await](crate::model::OutputState::awaited) output files.
-    #[doc(hidden)]
     pub fn awaiting_output(&self) -> impl Iterator<Item = JobId> + '_ {
         self.indexes.awaiting_output.iter().copied()
     }
 
     /// Whether all data of `job` was deleted on request.
-    #[doc(hidden)]
     pub fn is_data_deleted(&self, job: JobId) -> bool {
         u32::try_from(job.0).is_ok_and(|it| self.counters.deleted_jobs.contains(it))
     }

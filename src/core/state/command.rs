@@ -85,7 +85,6 @@ pub enum Command {
     },
     /// Applies the commands of one write, unless it is a repeat or superseded. It is rejected if all of them are. Without commands,
     /// it records that the write has ended.
-    #[doc(hidden)]
     Keyed {
         key: super::WriteKey,
         commands: Vec<Command>,
@@ -112,33 +111,28 @@ pub enum Command {
         ending: Ending,
     },
     /// Records what a running part is doing.
-    #[doc(hidden)]
     SetStage {
         attempt: AttemptId,
         worker: WorkerId,
         stage: AttemptStage,
     },
     /// Records the progress of a running part of a coordinated attempt.
-    #[doc(hidden)]
     SetProgress {
         attempt: AttemptId,
         worker: WorkerId,
         progress: crate::model::Progress,
     },
     /// Records the packages that a running attempt has resolved for its job. The first list with each key stays.
-    #[doc(hidden)]
     RecordPackages {
         attempt: AttemptId,
         list: crate::model::PackageList,
     },
     /// Records that a worker has deleted output files of a finished attempt that had filled its disk.
-    #[doc(hidden)]
     RecordDeletion {
         attempt: AttemptId,
         worker: WorkerId,
     },
     /// Like `RecordDeletion`, for output files that were deleted because of their age. It is only an event.
-    #[doc(hidden)]
     RecordExpiry {
         attempt: AttemptId,
         worker: WorkerId,
@@ -167,7 +161,6 @@ pub enum Command {
         confirmed: u64,
     },
     /// Frees the resources of a part whose processes have ended, while its uploads continue.
-    #[doc(hidden)]
     ReleasePart {
         attempt: AttemptId,
         worker: WorkerId,
@@ -292,7 +285,6 @@ pub enum Command {
         epoch: Epoch,
     },
     /// Sets cluster time back, together with the times that were recorded while it was ahead.
-    #[doc(hidden)]
     SetTimeBack {
         to: Timestamp,
     },
@@ -361,7 +353,6 @@ impl RegisterWorker {
 }
 
 impl Command {
-    #[doc(hidden)]
     pub fn is_submission(&self) -> bool {
         matches!(self, Command::SubmitJob(_) | Command::SubmitJobWithFiles { .. })
     }

@@ -111,7 +111,6 @@ pub struct Counters {
     /// The total time that has not counted towards retention periods, such as shutdowns. It is already subtracted from
     /// `retention_restarted_at` and from the times in [`State::retained_jobs`].
     #[serde(default, skip_serializing_if = "is_default")]
-    #[doc(hidden)]
     pub retention_lag: Millis,
     /// The id of the key that encrypts the secrets. `None` until the first secret is set.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -133,7 +132,6 @@ pub struct Counters {
     pub lab: Lab,
     /// The jobs that have readers.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[doc(hidden)]
     pub readers: BTreeMap<JobId, Readers>,
     /// The model names that stay with their users, each with its last job.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -141,16 +139,13 @@ pub struct Counters {
     #[serde(default, skip_serializing_if = "is_default")]
     pub removed_users: BTreeMap<UserName, Removal>,
     #[serde(default, skip_serializing_if = "is_default")]
-    #[doc(hidden)]
     pub time_shifts: super::TimeShifts,
     #[serde(default, skip_serializing_if = "is_default")]
-    #[doc(hidden)]
     pub streaks: crate::model::Streaks,
 }
 
 impl Counters {
     /// Returns the [log time](super::TimeShifts) of the latest entry.
-    #[doc(hidden)]
     pub fn log_time(&self) -> Timestamp {
         self.now + self.time_shifts.set_back
     }
@@ -188,7 +183,6 @@ pub struct Changes {
     pub removed_users: Vec<(UserName, JobId)>,
     /// The jobs whose archived tasks lose their output. Each has the highest attempt number so far, because the job can be requeued
     /// before the store is written. That is `None` if the job itself is archived.
-    #[doc(hidden)]
     pub deleted_output: BTreeMap<JobId, Option<u32>>,
 }
 

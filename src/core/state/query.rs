@@ -35,7 +35,6 @@ impl State {
     }
 
     /// See [`Gpu::MAINTENANCE`](crate::model::Gpu::MAINTENANCE).
-    #[doc(hidden)]
     pub fn is_in_maintenance(&self, worker: WorkerId) -> bool {
         use crate::model::{Gpu, Mode};
         let mode = self.workers.get(&worker).map(|it| &it.mode);
@@ -79,7 +78,6 @@ impl State {
     }
 
     /// Returns all unfinished jobs that are services, by service name and then oldest first.
-    #[doc(hidden)]
     pub fn services(&self) -> impl Iterator<Item = (JobId, &Job, &Service)> {
         let jobs = self.service_names().flat_map(|name| self.service_jobs(name));
         jobs.filter_map(|(id, job)| Some((id, job, job.spec.remote().service.as_ref()?)))
@@ -153,7 +151,6 @@ impl State {
     }
 
     /// Whether another job waits for `job` or one of its tasks.
-    #[doc(hidden)]
     pub fn has_dependents(&self, job: JobId) -> bool {
         let next_waiter = self.indexes.waiters.range((job, None, JobId(0))..).next();
         self.indexes.dependents.contains_key(&job) || next_waiter.is_some_and(|it| it.0 == job)

@@ -43,7 +43,6 @@ pub enum Conflict {
     #[error(
         "this copy of the request arrived after a later one, and was not applied; to apply it, send it again with a new client in its write key"
     )]
-    #[doc(hidden)]
     Superseded,
     #[error("the model `{name}` belongs to job {job} of another user; choose another name")]
     ModelTaken { name: String, job: JobId },
@@ -108,12 +107,10 @@ pub enum Conflict {
     )]
     NoCheckpoint(Resume),
     #[error("the data of job {0} was deleted")]
-    #[doc(hidden)]
     DataDeleted(JobId),
     #[error(
         "task {0} runs on several nodes, or on a worker that needs an upgrade, so its artifacts cannot change now; repeat the command when it has ended"
     )]
-    #[doc(hidden)]
     FixedArtifacts(TaskId),
     #[error(
         "--resume would copy the checkpoints of more than {} tasks and nodes; select fewer tasks with --array",

@@ -22,7 +22,6 @@ impl State {
 
     /// Returns the jobs whose expiry the leader must propose. After half a step without a log entry, that includes the oldest job,
     /// whether or not it is due. Below [`RETENTION_LEVEL`] there are none, because ages then include shutdowns.
-    #[doc(hidden)]
     pub fn expiry_checks(&self, now: Timestamp) -> impl Iterator<Item = JobId> {
         let is_idle = now.since(self.counters.now).0 >= self.max_step().0 / 2;
         let oldest = self.blob_index.retained.first().filter(|_| is_idle).map(|(_, job)| *job);
@@ -31,14 +30,12 @@ impl State {
     }
 
     /// Returns when a finished job's uploads expire, if the cluster keeps running and no other job needs them.
-    #[doc(hidden)]
     pub fn expires_at(&self, job: JobId, now: Timestamp) -> Option<Timestamp> {
         let left = self.retention_left(*self.retained_jobs.get(&job)?, now);
         (self.counters.feature_level >= RETENTION_LEVEL).then(|| now + left)
     }
 
     /// Returns how many jobs would lose their uploads at once under the period `retention`, and the size of those uploads.
-    #[doc(hidden)]
     pub fn expiring_under(&self, retention: Millis, now: Timestamp) -> (u64, Bytes) {
         let due = self
             .blob_index

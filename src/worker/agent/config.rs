@@ -202,7 +202,6 @@ pub struct Config {
     pub checkpoint_budget: Bytes,
     pub retention: Retention,
     /// How long output files are kept, unless that is the cluster's retention period.
-    #[doc(hidden)]
     pub output_age: Option<Millis>,
     pub limits: bool,
     pub run_as: RunAs,

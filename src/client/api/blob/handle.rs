@@ -58,7 +58,6 @@ struct ScopedStore {
 }
 
 impl Blobs {
-    #[doc(hidden)]
     pub fn new(call: impl Fn(Request) -> Pending<Response> + Send + Sync + 'static) -> Self {
         Blobs { send: Arc::new(call), put_bytes: Arc::default() }
     }
@@ -77,18 +76,15 @@ impl Blobs {
     }
 
     /// Like [`commit`](Self::commit), for a node's [part](drigs_core::model::BlobKey::part).
-    #[doc(hidden)]
     pub fn commit_part(&self, commit: Commit) -> Pending<()> {
         self.run(Request::CommitPart(commit))
     }
 
     /// Like [`commit`](Self::commit), for the trees of all nodes at once.
-    #[doc(hidden)]
     pub fn commit_gang(&self, commit: GangRoots) -> Pending<()> {
         self.run(Request::CommitGang(commit))
     }
 
-    #[doc(hidden)]
     pub fn exchange(&self, exchange: Exchange) -> Pending<Board> {
         self.query(Request::Exchange(exchange), |response| match response {
             Response::Board(board) => Some(board),
@@ -96,7 +92,6 @@ impl Blobs {
         })
     }
 
-    #[doc(hidden)]
     pub fn packages(&self, query: PackageQuery) -> Pending<PackageAnswer> {
         self.query(Request::Packages(query), |response| match response {
             Response::Packages(answer) => Some(answer),
@@ -124,7 +119,6 @@ impl Blobs {
 
     /// Starts, renews or ends the pause of garbage collection that keeps stored data from being deleted during a backup. Each
     /// concurrent backup uses its own `id`.
-    #[doc(hidden)]
     pub fn pause_collection(&self, id: u64, paused: bool) -> Pending<()> {
         self.run(Request::Pause { id, paused })
     }

@@ -41,7 +41,6 @@ pub enum Scope {
     /// A worker's read-only access to the data of the user who owns dataset number `index` of the attempt's job.
     Dataset { worker: Uuid, attempt: AttemptId, index: u32 },
     /// A worker's write-only access for the output files of an attempt that runs or ran on it.
-    #[doc(hidden)]
     Output { worker: Uuid, attempt: AttemptId },
 }
 

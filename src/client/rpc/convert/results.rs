@@ -28,7 +28,6 @@ convert!(
 
 impl TaskCurves {
     /// Returns the form in which workers send and store curves.
-    #[doc(hidden)]
     pub fn encode(&self) -> Vec<u8> {
         Wire::<proto::TaskCurves>::to_proto(self).encode_to_vec()
     }
@@ -37,7 +36,6 @@ impl TaskCurves {
     ///
     /// # Errors
     /// The bytes are malformed.
-    #[doc(hidden)]
     pub fn decode(bytes: &[u8]) -> Result<TaskCurves, ApiError> {
         let message = proto::TaskCurves::decode(bytes).map_err(Malformed::from)?;
         Ok(Wire::from_proto(message, "curves")?)

@@ -60,7 +60,6 @@ const REJECTIONS_KEPT: Duration = Duration::from_secs(15);
 const MAX_REJECTIONS: usize = 1000;
 
 /// Whether a client at this address has just found the certificate expired or not valid yet. Nothing authenticates that.
-#[doc(hidden)]
 pub fn has_rejected_dates(client: IpAddr) -> bool {
     REJECTIONS.lock().get(&client).is_some_and(|at| at.elapsed() < REJECTIONS_KEPT)
 }

@@ -16,10 +16,8 @@ pub struct Metrics {
     /// The usage over time. `None` for short attempts.
     pub series: Option<Series>,
     /// The part of a finished attempt's run time before its command.
-    #[doc(hidden)]
     pub setup: Millis,
     /// The time from its exit to the end of its uploads.
-    #[doc(hidden)]
     pub upload: Millis,
 }
 
@@ -75,7 +73,6 @@ pub struct AttemptUsage {
     #[serde(serialize_with = "hours")]
     pub cpu_hours: Millis,
     #[serde(rename = "gpu_seconds_by_phase", skip_serializing_if = "is_default")]
-    #[doc(hidden)]
     pub phases: PhaseTimes,
     #[serde(flatten)]
     pub summary: MetricsSummary,
@@ -101,7 +98,6 @@ pub struct UsageTotal {
     #[serde(serialize_with = "hours")]
     pub cpu_hours: Millis,
     #[serde(rename = "gpu_seconds_by_phase", skip_serializing_if = "is_default")]
-    #[doc(hidden)]
     pub phases: PhaseTimes,
     #[serde(flatten)]
     pub summary: MetricsSummary,

@@ -41,7 +41,6 @@ pub struct Usage {
     #[serde(serialize_with = "hours")]
     pub cpu_hours: Millis,
     #[serde(rename = "gpu_seconds_by_phase", skip_serializing_if = "is_default")]
-    #[doc(hidden)]
     pub phases: PhaseTimes,
 }
 

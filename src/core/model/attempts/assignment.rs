@@ -65,16 +65,12 @@ pub struct Assignment {
     /// All nodes of the attempt, in order. Empty unless the job has steps, or 2 to 64 nodes.
     pub node_list: Vec<AllocatedNode>,
     /// The inputs and checkpoints that a [preparation](AttemptId::is_preparation) reads into the worker's cache.
-    #[doc(hidden)]
     pub read_ahead: Vec<InputTree>,
     /// See [`Attempt::is_coordinated`](crate::model::Attempt::is_coordinated).
-    #[doc(hidden)]
     pub is_coordinated: bool,
     /// Set from the common start of a coordinated attempt on. Until then, its command must wait.
-    #[doc(hidden)]
     pub common: Option<CommonProgress>,
     /// See [`Task::needed_room`](crate::model::Task::needed_room).
-    #[doc(hidden)]
     pub needed_room: Option<Box<Room>>,
 }
 
@@ -87,7 +83,6 @@ pub struct Master {
 
 impl Master {
     /// The ports that DRIGS chooses from. They are below the kernel's ephemeral range and `torchrun`'s default.
-    #[doc(hidden)]
     pub const PORTS: std::ops::Range<u16> = 20_000..29_400;
 }
 

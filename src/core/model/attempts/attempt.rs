@@ -35,11 +35,9 @@ pub struct Task {
     pub given_up: Option<Box<Attempt>>,
     /// The number of attempts in a row, up to the last one that has ended, that never started and so have no output.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[doc(hidden)]
     pub unstarted: u32,
     /// The [room](Ending::needed_room) for all further attempts, once one has caused a shortage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[doc(hidden)]
     pub needed_room: Option<Box<Room>>,
 }
 
@@ -90,11 +88,9 @@ pub struct Attempt {
     /// Whether the attempt's nodes share one start, one clock and one snapshot. True if it has several nodes, and all its workers
     /// supported that when it was assigned.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[doc(hidden)]
     pub is_coordinated: bool,
     /// When the last node of a coordinated attempt became ready, and so all began their commands.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[doc(hidden)]
     pub common_start: Option<Timestamp>,
 }
 
@@ -109,18 +105,14 @@ pub struct Part {
     pub run_lease: Option<Millis>,
     /// When a part with GPUs gave up its resources, if it had uploads after its exit. It stays live until those have ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[doc(hidden)]
     pub released_at: Option<Timestamp>,
     #[serde(default, skip_serializing_if = "is_default")]
-    #[doc(hidden)]
     pub stage: AttemptStage,
     /// When the part left [`AttemptStage::Setup`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[doc(hidden)]
     pub setup_ended_at: Option<Timestamp>,
     /// Set once the part of a coordinated attempt is ready to start. It stays in its setup until all are.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[doc(hidden)]
     pub progress: Option<Progress>,
 }
 
@@ -156,34 +148,27 @@ pub struct Ending {
     pub metrics: Option<Box<Metrics>>,
     /// The job's own files caused this start failure, so no other worker need try. Set only in a worker's report.
     #[serde(skip)]
-    #[doc(hidden)]
     pub is_final: bool,
     /// The attempt did not start, because the worker had no room for it. The task tries other workers, and then waits.
     /// If the attempt is also blameless, it ran and was [crowded out](Ending::is_crowded_out).
     #[serde(default, skip_serializing_if = "is_default")]
-    #[doc(hidden)]
     pub lacks_room: bool,
     /// What a worker must have free for the next attempt. Set if the job caused a shortage but may fit in clearly more room, and
     /// if a worker then refuses it for lack of that room.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[doc(hidden)]
     pub needed_room: Option<Box<Room>>,
     /// The attempt did not succeed, and has left output files. Set only in a worker's report.
     #[serde(skip)]
-    #[doc(hidden)]
     pub has_output: bool,
     /// The program's error on this node usually only follows a failure on another, as a closed connection does.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[doc(hidden)]
     pub blames_peer: bool,
     /// This node was stopped because of such an error on another, but its program had already printed the error in the message.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[doc(hidden)]
     pub failed_before_stop: bool,
     /// The package that caused this start failure, because it cannot use the worker's driver or GPUs. The state machine moves it
     /// to the job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[doc(hidden)]
     pub cuda_code: Option<Box<crate::model::CudaCode>>,
     /// What the attempt wrote to its results file on one node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -276,21 +261,18 @@ impl Task {
     }
 
     /// Whether the attempt `number` is known to have ended without starting.
-    #[doc(hidden)]
     pub fn never_started(&self, number: u32) -> bool {
         let last_ended = self.attempts.saturating_sub(u32::from(self.attempt().is_some()));
         last_ended.checked_sub(number).is_some_and(|later| later < self.unstarted)
     }
 
     /// Returns the number of the last attempt that has ended and may have started, or 0.
-    #[doc(hidden)]
     pub fn last_run(&self) -> u32 {
         let last_ended = self.attempts.saturating_sub(u32::from(self.attempt().is_some()));
         last_ended.saturating_sub(self.unstarted)
     }
 
     /// Whether the task waits again because its last attempt gave its resources to other jobs before it started.
-    #[doc(hidden)]
     pub fn has_given_way(&self) -> bool {
         let TaskStatus::Queued { last: Some(last), .. } = &self.status else { return false };
         self.unstarted > 0 && last.reason == EndReason::Preempted
@@ -299,13 +281,11 @@ impl Task {
 
 impl Attempt {
     /// Returns the earliest stage of the parts that are running.
-    #[doc(hidden)]
     pub fn stage(&self) -> Option<AttemptStage> {
         self.parts.iter().filter(|it| it.status == PartStatus::Running).map(|it| it.stage).min()
     }
 
     /// Whether no part is known to have begun its command.
-    #[doc(hidden)]
     pub fn is_before_command(&self) -> bool {
         if self.is_coordinated {
             return self.common_start.is_none();
@@ -316,7 +296,6 @@ impl Attempt {
     }
 
     /// Returns the time from which the time limit counts, unless a part is still in its setup.
-    #[doc(hidden)]
     pub fn command_start(&self) -> Option<Timestamp> {
         if self.is_coordinated {
             return self.common_start;
@@ -326,13 +305,11 @@ impl Attempt {
     }
 
     /// Returns when the command reaches the time limit of `spec`, while that command runs.
-    #[doc(hidden)]
     pub fn time_limit_at(&self, spec: &JobSpec) -> Option<Timestamp> {
         let start = self.command_start().filter(|_| self.stage() != Some(AttemptStage::Upload))?;
         Some(start + spec.time_limit?)
     }
 
-    #[doc(hidden)]
     pub fn deadline(&self, spec: &JobSpec) -> Deadline {
         match (self.stop, spec.max_run_time(), self.command_start()) {
             (Some(StopReason::Preempted), _, _) => Deadline::In(spec.max_stop_time()),
@@ -344,7 +321,6 @@ impl Attempt {
     }
 
     /// Returns the progress of all nodes together, or `None` before the common start.
-    #[doc(hidden)]
     pub fn common_progress(&self, now: Timestamp) -> Option<CommonProgress> {
         let elapsed = now.since(self.common_start?);
         let executing = self.parts.iter().filter(|it| it.is_live());
@@ -375,7 +351,6 @@ impl Attempt {
     }
 
     /// Returns the results of the first node that has values, or else of the first that has an error.
-    #[doc(hidden)]
     pub fn results(&self) -> Option<&Results> {
         let all = self.parts.iter().filter_map(|part| part.ending()?.results.as_deref());
         all.min_by_key(|it| it.values.is_empty())
@@ -392,7 +367,6 @@ impl Part {
     }
 
     /// Whether the part is live and has not [released](Self::released_at) its resources.
-    #[doc(hidden)]
     pub fn is_allocated(&self) -> bool {
         self.is_live() && self.released_at.is_none()
     }
@@ -429,13 +403,10 @@ const DISPLAY_TEXTS: [(&str, &str); 6] = [
 
 impl Ending {
     /// The start of the clause in which a worker says that a program with a handler for the stop signal needed more time.
-    #[doc(hidden)]
     pub const GRACE_ENDED: &str = "the job was killed when its grace period";
     /// The start of the clause in which a worker says where it keeps the attempt's files.
-    #[doc(hidden)]
     pub const FILES_REMAIN: &str = "the job's files remain on worker";
     /// The start of the message with which a worker refuses an attempt, because the job's directory is not mounted or does not answer.
-    #[doc(hidden)]
     pub const LACKS_DIRECTORY: &str = "the job's directory is unavailable";
 
     pub fn new(reason: EndReason, at: Timestamp) -> Self {
@@ -461,14 +432,12 @@ impl Ending {
     }
 
     /// Whether the outcome is the job's own result, and not that of an interruption.
-    #[doc(hidden)]
     pub fn is_own_result(&self) -> bool {
         !self.is_clusters_fault() && self.reason != EndReason::User
     }
 
     /// Whether the command succeeded, but its artifacts could not all be stored. Workers report that as [`EndReason::Exit`] without
     /// an exit code.
-    #[doc(hidden)]
     pub fn lacks_results(&self) -> bool {
         self.reason == EndReason::Exit
             && self.exit_code.or(self.signal).is_none()
@@ -476,7 +445,6 @@ impl Ending {
     }
 
     /// Deletes the last lines of output, and the message, which can quote them.
-    #[doc(hidden)]
     pub fn delete_output(&mut self) {
         self.tail = None;
         if self.message.is_some() && self.reason != EndReason::DependencyFailed {
@@ -508,14 +476,12 @@ impl Ending {
     }
 
     /// Whether the message starts with [`Ending::LACKS_DIRECTORY`].
-    #[doc(hidden)]
     pub fn lacks_directory(&self) -> bool {
         self.reason == EndReason::NodeLost
             && self.message.as_ref().is_some_and(|it| it.starts_with(Ending::LACKS_DIRECTORY))
     }
 
     /// Whether the attempt ran out of disk or memory, much of which others held. It may fit elsewhere or later, or grow without limit.
-    #[doc(hidden)]
     pub fn is_crowded_out(&self) -> bool {
         self.lacks_room && self.blameless
     }
@@ -523,7 +489,6 @@ impl Ending {
 
 impl EndReason {
     /// Returns the closest reason that every released client can decode.
-    #[doc(hidden)]
     pub fn for_any_client(self) -> EndReason {
         if self == EndReason::DiskFull { EndReason::Signal } else { self }
     }

@@ -28,7 +28,6 @@ pub struct Explanation {
 
 impl Explanation {
     /// The start of the line that quotes why workers could not start the job.
-    #[doc(hidden)]
     pub const REFUSALS_PREFIX: &str = "the job could not start on ";
 }
 

@@ -18,7 +18,6 @@ impl JobSpec {
     pub const MAX_NUMBERED_TASKS: u64 = 100_000;
 
     /// Checks the size of a job array that reserves a job id for each task.
-    #[doc(hidden)]
     pub fn check_numbered_tasks(tasks: u64) -> Result<(), String> {
         if tasks > JobSpec::MAX_NUMBERED_TASKS {
             return Err(format!(

@@ -50,7 +50,6 @@ impl JobSpec {
     pub const MAX_WORD: usize = (128 << 10) - 1;
     pub const MAX_NAME: usize = 200;
     /// Maximum length of a rendezvous address, as for a DNS name.
-    #[doc(hidden)]
     pub const MAX_ADDRESS: usize = 253;
     pub const MAX_NODES: u32 = 1024;
     /// Maximum number of GPUs per node.

@@ -46,7 +46,6 @@ named_enum! {
         Checkpoint = "checkpoint",
         Log = "log",
         /// An attempt's output files, if they were stored after the fact.
-        #[doc(hidden)]
         Output = "output",
     }
 }
@@ -81,7 +80,6 @@ pub struct BlobRef {
     pub array: bool,
     /// The worker that uploaded these artifacts or checkpoints, and so probably has them in its cache.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[doc(hidden)]
     pub worker: Option<WorkerId>,
 }
 
@@ -145,27 +143,21 @@ pub enum BlobChange {
         from: u64,
     },
     /// Records a node's [part](BlobKey::part).
-    #[doc(hidden)]
     CommitPart(BlobCommit),
-    #[doc(hidden)]
     CommitGang(GangCommit),
-    #[doc(hidden)]
     Attach(LateUpload),
     /// Says why a job still [awaits](crate::model::OutputState::awaited) output files.
-    #[doc(hidden)]
     Await {
         job: JobId,
         reason: String,
     },
     /// Ends that wait, and gives the job its own references to what it resumes from.
-    #[doc(hidden)]
     Provide {
         job: JobId,
         copies: Vec<BlobCopy>,
         warning: Option<String>,
     },
     /// Fails a job that cannot get the output files that it awaits.
-    #[doc(hidden)]
     Refuse {
         job: JobId,
         reason: String,
@@ -202,16 +194,12 @@ pub struct Downloads {
     /// node order.
     pub checkpoints: Vec<TreeRef>,
     /// The output files of the job that the task resumes, in the same order.
-    #[doc(hidden)]
     pub outputs: Vec<TreeRef>,
     /// The upload with which that job wrote them, if it is stored.
-    #[doc(hidden)]
     pub original_files: Option<TreeRef>,
     /// Whether `checkpoints` come from that job too.
-    #[doc(hidden)]
     pub has_copied_checkpoints: bool,
     /// Whether an earlier attempt of this task has left output files on its worker.
-    #[doc(hidden)]
     pub has_earlier_output: bool,
 }
 
@@ -287,7 +275,6 @@ impl FromStr for TreeRef {
 
 impl BlobKey {
     /// The node of the [copy](BlobCopy) that is a task's [`original_files`](Downloads::original_files).
-    #[doc(hidden)]
     pub const ORIGINAL_FILES: u32 = u32::MAX;
 
     pub fn new(kind: BlobKind, AttemptId { task, number }: AttemptId, node: u32) -> BlobKey {
@@ -300,7 +287,6 @@ impl BlobKey {
     }
 
     /// Returns the key of the [times](crate::model::Remote::file_times) of those files.
-    #[doc(hidden)]
     pub fn file_times(job: JobId) -> BlobKey {
         BlobKey { node: 1, ..BlobKey::files(job) }
     }
@@ -309,19 +295,16 @@ impl BlobKey {
     /// until the attempt ends, so that the node need not wait for the others. Returns `None` for any other `kind`.
     ///
     /// Parts use keys that the submitted files leave free, so no query for checkpoints or artifacts finds them.
-    #[doc(hidden)]
     pub fn part(kind: BlobKind, attempt: AttemptId, node: u32) -> Option<BlobKey> {
         let slot = [BlobKind::Artifacts, BlobKind::Checkpoint].iter().position(|it| *it == kind)?;
         Some(BlobKey::new(BlobKind::Files, attempt, 2 * node + slot as u32))
     }
 
-    #[doc(hidden)]
     pub fn is_part(&self) -> bool {
         self.kind == BlobKind::Files && self.attempt > 0
     }
 
     /// Whether this is a [copy](BlobCopy), which only the task's worker reads.
-    #[doc(hidden)]
     pub fn is_output_copy(&self) -> bool {
         self.kind == BlobKind::Output && self.attempt == 0
     }

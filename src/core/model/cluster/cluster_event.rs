@@ -57,7 +57,6 @@ pub struct Note {
 
 impl Note {
     /// The event after which a job's earlier events must quote none of its output.
-    #[doc(hidden)]
     pub const DATA_DELETED: &str = "DATA_DELETED";
 
     pub fn new(event: &'static str, text: impl Into<String>) -> Note {

@@ -33,7 +33,6 @@ impl IdleGpuRule {
 
     /// Returns an error message unless a job with idle GPUs would be warned before it is stopped. Returns `None` if either time is
     /// unset.
-    #[doc(hidden)]
     pub fn conflict(self) -> Option<String> {
         let (warning, timeout) = self.warning.zip(self.timeout).filter(|it| it.0 >= it.1)?;
         Some(format!(

@@ -133,7 +133,6 @@ impl NodeRequirements {
     }
 
     /// Requires a temporary disk of at least this size, in addition to the other features.
-    #[doc(hidden)]
     pub fn require_tmp_disk(&mut self, minimum: Bytes) {
         if self.features.is_empty() {
             self.features.push(Features::default());
@@ -144,7 +143,6 @@ impl NodeRequirements {
     }
 
     /// Returns the temporary disk space that the job requires on each worker (Slurm's `--tmp`), or 0 if it requires none.
-    #[doc(hidden)]
     pub fn tmp_disk(&self) -> Bytes {
         let of_set = |set: &Features| set.all.iter().filter_map(|it| tmp_disk::minimum(it)).max();
         self.features.iter().map(of_set).min().flatten().unwrap_or_default()

@@ -126,20 +126,17 @@ fn is_known_and_equal(a: &str, b: &str) -> bool {
 
 impl JobSpec {
     /// Returns the working directory of a job that brings none, and uses no container.
-    #[doc(hidden)]
     pub fn host_directory(&self) -> Option<&String> {
         let has_own = self.has_files() || self.uses_container() || self.project().links_datasets();
         self.working_dir.as_ref().or(self.env.get(SUBMIT_DIR)).filter(|_| !has_own)
     }
 
     /// Whether the job runs only on its [directory's workers](crate::model::Job::directory_workers).
-    #[doc(hidden)]
     pub fn needs_directory(&self) -> bool {
         self.env.contains_key(NEEDS_DIRECTORY)
     }
 
     /// Removes and returns what clients and the leader add unasked from [`EXISTING_LABS`](crate::level::EXISTING_LABS) on.
-    #[doc(hidden)]
     pub fn take_origin(&mut self) -> Vec<(String, String)> {
         let names = [DIRECTORY_ID, NEEDS_DIRECTORY, SHELL_VARIABLES];
         names.into_iter().filter_map(|name| self.env.remove_entry(name)).collect()

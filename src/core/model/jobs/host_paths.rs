@@ -10,34 +10,25 @@ use crate::model::{
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostPaths {
     /// `None` if the job names or brings its working directory.
-    #[doc(hidden)]
     pub directory: Option<String>,
     /// The roots of the conda and virtual environments.
-    #[doc(hidden)]
     pub environments: Vec<String>,
     /// The directories of the datasets that workers must already have.
-    #[doc(hidden)]
     pub dataset_paths: Vec<String>,
     /// The [directory names](crate::model::Dataset::directory_name) of the datasets that workers can fetch.
-    #[doc(hidden)]
     pub cached_datasets: Vec<String>,
 }
 
 /// What a worker lacks of a job's [`HostPaths`]. A lower value is better, and earlier fields matter more.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MissingPaths {
-    #[doc(hidden)]
     pub dataset_paths: u32,
-    #[doc(hidden)]
     pub directory: bool,
-    #[doc(hidden)]
     pub environments: u32,
-    #[doc(hidden)]
     pub cached_datasets: u32,
 }
 
 impl HostPaths {
-    #[doc(hidden)]
     pub fn of(spec: &JobSpec) -> HostPaths {
         let recorded = |name: &str| spec.env.get(name).filter(|_| !spec.uses_container()).cloned();
         let has_own_directory =
@@ -49,7 +40,6 @@ impl HostPaths {
         }
     }
 
-    #[doc(hidden)]
     pub fn add_dataset(&mut self, dataset: &Dataset) {
         match &dataset.source {
             DatasetSource::Path(path) => self.dataset_paths.push(path.clone()),

@@ -62,7 +62,6 @@ pub struct Job {
     /// `None` if there are none. Copies of this record share them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refusals: Option<Arc<Refusals>>,
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub findings: Option<Arc<Findings>>,
     /// The ids of the workers that had the job's [`HostPaths`](crate::model::HostPaths) at its submission, if others lacked them.
@@ -75,13 +74,10 @@ pub struct Job {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<Arc<String>>,
     /// Set if the job is a service that sleeps.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sleep: Option<Arc<Sleep>>,
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output: Option<Arc<OutputState>>,
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub packages: Option<Arc<Vec<PackageList>>>,
 }
@@ -115,58 +111,48 @@ pub struct FirstFailure {
 impl Hold {
     /// The value of `by` for a job that the leader holds, because the store has no room for its results. The hold ends when a task
     /// has stored its artifacts.
-    #[doc(hidden)]
     pub const FOR_ROOM: &str = "DRIGS (no room for its results)";
 }
 
 impl Job {
-    #[doc(hidden)]
     pub fn package_lists(&self) -> &[PackageList] {
         self.packages.as_deref().map_or(&[], Vec::as_slice)
     }
 
-    #[doc(hidden)]
     pub fn package_list(&self, key: &str) -> Option<&PackageList> {
         self.package_lists().iter().find(|it| it.key == key)
     }
 
     /// Deletes every text that can quote the job's output.
-    #[doc(hidden)]
     pub fn delete_output(&mut self) {
         (self.warning, self.refusals) = (None, None);
         self.first_failure.iter_mut().for_each(|it| it.ending.delete_output());
     }
 
     /// The maximum of [`Job::data_wait`].
-    #[doc(hidden)]
     pub const DATA_WAIT: Millis = Millis::from_secs(60);
     /// The bytes per millisecond that a download is assumed to reach: 1 Gbit/s.
     const DOWNLOAD_RATE: u64 = 125_000;
     /// The start of the warning about a job whose [directory's workers](Job::directory_workers) are all gone.
-    #[doc(hidden)]
     pub const WAITS_FOR_DIRECTORY: &str = "the job's directory is only on";
 
     /// Returns the workers that have the submitter's own directory, if the job may use no others.
-    #[doc(hidden)]
     pub fn directory_workers(&self) -> Option<&IndexSet> {
         let workers = self.fallback.as_ref().or(self.preferred.as_ref())?;
         self.spec.needs_directory().then_some(workers)
     }
 
     /// Whether the job has [directory workers](Job::directory_workers), and `worker` is none of them.
-    #[doc(hidden)]
     pub fn lacks_directory_on(&self, worker: crate::model::WorkerId) -> bool {
         let has = |all: &IndexSet| u32::try_from(worker.0).is_ok_and(|it| all.contains(it));
         self.directory_workers().is_some_and(|all| !has(all))
     }
 
     /// Maximum length of a worker's text in [`Job::warning`], in characters. Changing it needs a new feature level.
-    #[doc(hidden)]
     pub const MAX_WARNING_CHARS: usize = 1024;
 
     /// Returns how long after its submission the job waits for a worker that has its datasets: as long as fetching them would take.
     /// The time that a dataset's command takes is unknown, and counts as the maximum.
-    #[doc(hidden)]
     pub fn data_wait(&self) -> Millis {
         let datasets = self.spec.project().datasets.iter().flat_map(|it| &it.resolved);
         let time = datasets.fold(Millis(0), |time, it| match &it.source {
@@ -178,7 +164,6 @@ impl Job {
     }
 
     /// Returns the text that tells a job's owner of a `RecordDeletion`. Changing it needs a new feature level.
-    #[doc(hidden)]
     pub fn deletion_notice(attempt: AttemptId, worker: &WorkerName, level: u32) -> String {
         let what = match level >= crate::level::OUTPUT_FILES_LEVEL {
             true => "it had filled the worker's disk, so its newest output files were deleted",
@@ -190,7 +175,6 @@ impl Job {
     }
 
     /// Returns the text of the event of a `RecordExpiry`.
-    #[doc(hidden)]
     pub fn expiry_notice(attempt: AttemptId, worker: &WorkerName) -> String {
         format!(
             "attempt {attempt} on {worker}: its output files were deleted because of their age; see the retention period and the worker's --keep-output"
@@ -232,7 +216,6 @@ impl Job {
     }
 
     /// Saves memory by sharing the user and queue names with `other`, where they are equal.
-    #[doc(hidden)]
     pub fn share_names(&mut self, other: &Job) {
         if self.user == other.user {
             self.user = other.user.clone();
@@ -258,7 +241,6 @@ impl Job {
     }
 
     /// Returns [`OutputState::awaited`].
-    #[doc(hidden)]
     pub fn awaited_output(&self) -> Option<&str> {
         self.output.as_ref()?.awaited.as_deref()
     }
@@ -270,20 +252,17 @@ impl Job {
     }
 
     /// Whether a task of this service is asleep.
-    #[doc(hidden)]
     pub fn is_asleep(&self, index: u32) -> bool {
         self.sleep.as_ref().is_some_and(|sleep| sleep.tasks.contains(index))
     }
 
     /// Returns the unfinished tasks of this service that are asleep.
-    #[doc(hidden)]
     pub fn asleep_tasks(&self) -> IndexSet {
         let Some(sleep) = &self.sleep else { return IndexSet::new() };
         sleep.tasks.without(&self.completed).without(&self.failed).without(&self.cancelled)
     }
 
     /// Whether the job is unfinished, and all of its unfinished tasks are asleep.
-    #[doc(hidden)]
     pub fn is_fully_asleep(&self) -> bool {
         let asleep = self.asleep_tasks().len();
         asleep > 0 && asleep + self.ended() == self.spec.tasks()

@@ -172,7 +172,6 @@ impl Project {
     }
 
     /// Whether the job has an option that changes which builds are reused.
-    #[doc(hidden)]
     pub fn has_build_options(&self) -> bool {
         self.environment.as_ref().is_some_and(|it| it.build_once || it.rebuild)
     }

@@ -34,30 +34,23 @@ pub struct Remote {
     #[serde(default, skip_serializing_if = "is_default")]
     pub interactive: bool,
     /// Whether the job succeeds although a path in `artifacts` does not exist.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub optional_artifacts: bool,
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub resume: Option<Resume>,
     /// Whether the worker may delete the job's output files as it does those of a job that has stored its artifacts.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub discard_output: bool,
     /// Whether the job's snapshots have all its output files instead of a checkpoint directory. It implies `checkpoint_sync`.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub resumable: bool,
     /// Set if the job also gets the output files of the job that it [resumes](Self::resume).
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub resume_output: Option<ResumeOutput>,
     /// The modification times of `files`. They are a tree of their own, so that a `touch` does not change the other.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub file_times: Option<TreeRef>,
     /// The log from which each task's results and curves are read. It can have wildcards and a sweep's placeholders.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub results: Option<String>,
 }
@@ -129,18 +122,13 @@ impl Service {
     /// A service name must be a valid DNS label (RFC 1123), which has at most this many characters.
     pub(crate) const MAX_NAME_LEN: usize = 63;
     /// Maximum number of a service's tasks that get requests.
-    #[doc(hidden)]
     pub const MAX_TASKS: usize = 256;
-    #[doc(hidden)]
     pub const DEFAULT_REQUESTS_PER_TASK: u32 = 4;
-    #[doc(hidden)]
     pub const DEFAULT_WAKE_TIMEOUT: Millis = Millis::from_secs(5 * 60);
     /// Less than the time after which a gateway closes a silent connection.
-    #[doc(hidden)]
     pub const MAX_WAKE_TIMEOUT: Millis = Millis::from_secs(14 * 60);
 
     /// Returns the service name of a model that was submitted without one.
-    #[doc(hidden)]
     pub fn name_for_model(model: &str) -> String {
         let words = model.split(|c: char| !c.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
         let mut name = Vec::from_iter(words).join("-").to_ascii_lowercase();
@@ -181,19 +169,16 @@ impl Remote {
         Some(self.ports.first().copied().unwrap_or(FIRST + (offset % COUNT) as u16))
     }
 
-    #[doc(hidden)]
     pub fn keeps_prefix(&self) -> bool {
         self.service.as_ref().is_some_and(|service| service.keep_prefix)
     }
 
     /// Whether the job is a model, or a service that sleeps.
-    #[doc(hidden)]
     pub fn needs_serving_level(&self) -> bool {
         self.service.as_ref().is_some_and(|it| it.model.is_some() || it.sleep_after.is_some())
     }
 
     /// Whether the job would start from the beginning on a worker without [`Capabilities::OUTPUT_FILES`].
-    #[doc(hidden)]
     pub fn depends_on_output_files(&self) -> bool {
         self.resumable || (self.resume_output.is_some() && !self.checkpoint_sync)
     }
@@ -229,7 +214,6 @@ impl Input {
     }
 
     /// Returns the directory that has the [directories](Self::directory) of all the input's tasks.
-    #[doc(hidden)]
     pub fn base_directory(&self) -> String {
         self.dest.clone().unwrap_or_else(|| format!("inputs/{}", self.job))
     }

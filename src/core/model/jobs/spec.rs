@@ -324,7 +324,6 @@ impl LostAfter {
 
 impl JobSpec {
     /// The label of a *cleanup job*. It names one worker, which takes the job even while its disk is nearly full.
-    #[doc(hidden)]
     pub const CLEANUP_LABEL: &str = "cleanup";
 
     /// Maximum number of tasks in a job array.
@@ -351,13 +350,11 @@ impl JobSpec {
     }
 
     /// Returns the longest time from the start of the command until its processes have ended.
-    #[doc(hidden)]
     pub fn max_run_time(&self) -> Option<Millis> {
         self.time_limit.map(|limit| limit + self.stop.grace)
     }
 
     /// Whether downloads or a setup can delay the command.
-    #[doc(hidden)]
     pub fn has_lead_time(&self) -> bool {
         let remote = self.remote();
         remote.files.is_some()
@@ -384,18 +381,15 @@ impl JobSpec {
         self.remote.get_or_insert_default()
     }
 
-    #[doc(hidden)]
     pub fn project(&self) -> &Project {
         self.project.as_deref().unwrap_or(&NO_PROJECT)
     }
 
-    #[doc(hidden)]
     pub fn project_mut(&mut self) -> &mut Project {
         self.project.get_or_insert_default()
     }
 
     /// Removes the commit's history and the paths that the upload left out, without which an older cluster runs the job as before.
-    #[doc(hidden)]
     pub fn remove_origin_details(&mut self) {
         let Some(project) = &mut self.project else { return };
         project.left_out.clear();
@@ -404,7 +398,6 @@ impl JobSpec {
     }
 
     /// Removes the job's [added files](Project::added_files), and returns them.
-    #[doc(hidden)]
     pub fn take_added_files(&mut self) -> Vec<String> {
         let paths = self.project.as_mut().map(|it| std::mem::take(&mut it.added_files));
         let paths = paths.unwrap_or_default();
@@ -413,7 +406,6 @@ impl JobSpec {
     }
 
     /// Removes what clients add unasked from [`BUILDS_LEVEL`](crate::level::BUILDS_LEVEL) on.
-    #[doc(hidden)]
     pub fn remove_build_hints(&mut self) {
         self.remote.iter_mut().for_each(|it| it.file_times = None);
         self.project
@@ -423,7 +415,6 @@ impl JobSpec {
     }
 
     /// Removes the job's Git commit, and returns it.
-    #[doc(hidden)]
     pub fn take_git(&mut self) -> Option<crate::model::GitState> {
         let git = self.project.as_mut()?.git.take();
         self.project.take_if(|project| !project.affects_run());
@@ -431,7 +422,6 @@ impl JobSpec {
     }
 
     /// Returns the CUDA version that the job's workers must support. A job without GPUs needs no driver.
-    #[doc(hidden)]
     pub fn required_cuda(&self) -> Option<CudaVersion> {
         self.project().min_cuda.filter(|it| self.request.gpus.count > 0 && *it != CudaVersion::NONE)
     }
@@ -443,7 +433,6 @@ impl JobSpec {
 
     /// Returns the GPUs per node that an exclusive job requested, which its steps get by default. Returns `None` if the job
     /// requested none, or is not exclusive.
-    #[doc(hidden)]
     pub fn exclusive_gpu_request(&self) -> Option<u32> {
         Some(self.request.gpus.count).filter(|count| *count > 0 && self.batch().nodes.exclusive)
     }
@@ -499,7 +488,6 @@ impl JobSpec {
     }
 
     /// Whether a worker may make a working directory for the job. Only then can it have output files.
-    #[doc(hidden)]
     pub fn may_have_own_dir(&self) -> bool {
         let remote = self.remote();
         self.has_files()
@@ -526,7 +514,6 @@ impl JobSpec {
 
     /// Returns the features that the scheduler demands of a worker. They exceed [`required_capabilities`](Self::required_capabilities),
     /// which `apply` checks, and which therefore cannot change for a job that older controllers accept.
-    #[doc(hidden)]
     pub fn placement_capabilities(&self) -> Capabilities {
         let has_placeholder = |sweep: &Sweep| {
             self.task_paths().any(|path| sweep.parameters_in(path).next().is_some())
@@ -560,7 +547,6 @@ impl JobSpec {
 
     /// Returns a directory for the task `index` alone: `dir` with the task's sweep values, and then the index if tasks of an array
     /// would otherwise share it.
-    #[doc(hidden)]
     pub fn task_dir(&self, dir: &str, index: u32) -> String {
         let sweep = self.sweep.as_deref();
         let path = sweep.map_or_else(|| dir.to_owned(), |it| it.path(dir, index, str::to_owned));
@@ -571,7 +557,6 @@ impl JobSpec {
     }
 
     /// Adds an `afterok` dependency on each job whose artifacts are an input, unless there is already a dependency on that job.
-    #[doc(hidden)]
     pub fn depend_on_inputs(&mut self) {
         let Some(remote) = &self.remote else { return };
         let mut awaited = self.dependencies.iter().map(|it| it.job).into_set();
@@ -719,7 +704,6 @@ fn contains_ignoring_case(text: &str, part: &str) -> bool {
 
 impl Container {
     /// Whether the image is a file or directory on the worker, which only Apptainer can run.
-    #[doc(hidden)]
     pub fn is_path(&self) -> bool {
         self.image.starts_with('/')
     }

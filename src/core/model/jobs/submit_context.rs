@@ -34,13 +34,10 @@ pub const WITH_LAUNCHER: &str = "launcher";
 /// exist on the worker, so the worker checks them when the job starts, with the permissions of the job's user.
 pub const RESOLVED_AT_START: [&str; 3] = [VIRTUAL_ENV, CONDA_PREFIX, SCRIPT];
 /// Variable that holds the [`DirectoryId`](crate::model::DirectoryId) of the job's working directory, as JSON.
-#[doc(hidden)]
 pub const DIRECTORY_ID: &str = "DRIGS_DIRECTORY_ID";
 /// Variable by which the leader marks a job that has [directory workers](crate::model::Job::directory_workers).
-#[doc(hidden)]
 pub const NEEDS_DIRECTORY: &str = "DRIGS_NEEDS_DIRECTORY";
 /// Variable that holds the submitter's [`ShellVariables`](crate::model::ShellVariables), as JSON.
-#[doc(hidden)]
 pub const SHELL_VARIABLES: &str = "DRIGS_SHELL_VARIABLES";
 /// Placeholder shown instead of the value of a submitter's environment variable to callers who may not read it.
 pub const REDACTED: &str = "<redacted>";
@@ -117,7 +114,6 @@ pub fn capture(env: &mut Variables, shell: &Variables, export: Export) {
 }
 
 /// Whether a job's own variables choose its interpreter.
-#[doc(hidden)]
 pub fn chooses_interpreter(env: &Variables) -> bool {
     ["PATH", "VIRTUAL_ENV", "CONDA_PREFIX", VIRTUAL_ENV, CONDA_PREFIX]
         .iter()
@@ -126,7 +122,6 @@ pub fn chooses_interpreter(env: &Variables) -> bool {
 
 /// Whether a warning is that of a controller before [`EXISTING_LABS`](crate::level::EXISTING_LABS) about a variable that the client
 /// has added.
-#[doc(hidden)]
 pub fn is_about_origin(warning: &str) -> bool {
     let name = warning.strip_prefix("your ").and_then(|it| it.split(' ').next());
     name.is_some_and(|name| [DEFAULT_CPUS, DIRECTORY_ID, SHELL_VARIABLES].contains(&name))
@@ -212,7 +207,6 @@ pub fn explicit(env: &Variables) -> impl Iterator<Item = (String, String)> + '_ 
 
 impl JobSpec {
     /// Removes all that is private: the command, the environment, the files and the parameters.
-    #[doc(hidden)]
     pub fn redact(&mut self) {
         self.redact_for_reader();
         self.env.values_mut().for_each(|value| REDACTED.clone_into(value));
@@ -225,7 +219,6 @@ impl JobSpec {
     }
 
     /// Removes what stays private from a job's [`Readers`](crate::model::Readers): its variables, script, files and mail addresses.
-    #[doc(hidden)]
     pub fn redact_for_reader(&mut self) {
         self.command = display_command(self).into_iter().map(str::to_owned).collect();
         // The script's path is part of the command.

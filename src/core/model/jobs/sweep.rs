@@ -14,7 +14,6 @@ pub struct Sweep(pub BTreeMap<String, Vec<String>>);
 impl Sweep {
     /// The size of a command in bytes at which substitution stops. Linux starts no program with more than 6 MiB of arguments.
     /// Validation allows far less, but jobs from earlier releases were not checked.
-    #[doc(hidden)]
     pub const MAX_COMMAND: usize = 8 << 20;
 
     /// Returns the number of combinations of values, saturating.
@@ -39,7 +38,6 @@ impl Sweep {
     }
 
     /// Returns `path` for the task with this index: each `{NAME}` is replaced by the parameter's value, passed through `quote`.
-    #[doc(hidden)]
     pub fn path(&self, path: &str, index: u32, quote: fn(&str) -> String) -> String {
         let values = self.values(index).into_iter().map(|(name, value)| (name, quote(&value)));
         substitute_word(path, &values.into_map(), &mut 0)
@@ -54,7 +52,6 @@ impl Sweep {
     }
 
     /// Whether each task gets its own `path`, because it names every parameter that has several values.
-    #[doc(hidden)]
     pub fn separates_tasks(&self, path: &str) -> bool {
         let named = self.parameters_in(path).map(|(name, _)| name).into_set();
         !named.is_empty() && self.0.iter().all(|(name, it)| it.len() == 1 || named.contains(name))
@@ -66,7 +63,6 @@ impl Sweep {
     }
 
     /// Returns the command with the longest value of each parameter.
-    #[doc(hidden)]
     pub fn longest_command(&self, command: &[String]) -> Vec<String> {
         substitute(command, &self.longest_values())
     }

@@ -40,7 +40,6 @@ pub struct JobUpdate {
     #[serde(skip_serializing_if = "is_default")]
     pub comment: Option<String>,
     /// Paths to add to the job's artifacts.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "is_default")]
     pub artifacts: Vec<String>,
 }
@@ -133,7 +132,6 @@ impl JobUpdate {
     }
 
     /// Whether this update changes the job's name or comment.
-    #[doc(hidden)]
     pub fn changes_description(&self) -> bool {
         self.name.is_some() || self.comment.is_some()
     }
@@ -247,7 +245,6 @@ fn update_slurm_variables(old: &JobSpec, new: &mut JobSpec) {
 
 impl JobSpec {
     /// Returns the Slurm variables that describe the job's queue and resources.
-    #[doc(hidden)]
     pub fn slurm_variables(&self) -> Vec<(&'static str, String)> {
         let (request, nodes) = (&self.request, self.nodes());
         let cpus = (request.cpus.0 / 1000).max(1).to_string();

@@ -24,40 +24,28 @@ impl Capabilities {
     /// The worker supports job steps and output files.
     pub const BATCH: Self = Self(32);
     /// The worker deletes the directories of jobs whose stored data was deleted.
-    #[doc(hidden)]
     pub const DELETION: Self = Self(128);
     /// The worker supports the job settings of feature level 14 and sweep values in paths, and sends the files of finished attempts.
-    #[doc(hidden)]
     pub const EXACT_RESULTS: Self = Self(256);
     /// The worker builds environments, runs setup commands and provides datasets.
-    #[doc(hidden)]
     pub const PROJECTS: Self = Self(512);
     /// The worker has the program `uv`. It is not part of [`Self::ALL`], which depends on the version alone.
-    #[doc(hidden)]
     pub const UV: Self = Self(1024);
     /// Like [`Self::UV`], for `pixi`.
-    #[doc(hidden)]
     pub const PIXI: Self = Self(2048);
     /// Like [`Self::UV`], for an `apptainer` that can start containers.
-    #[doc(hidden)]
     pub const APPTAINER: Self = Self(4096);
     /// The worker builds the environments of feature level 19.
-    #[doc(hidden)]
     pub const ENVIRONMENTS: Self = Self(8192);
     /// The worker runs [preparations](crate::model::AttemptId::is_preparation). No job needs that.
-    #[doc(hidden)]
     pub const PREPARATION: Self = Self(16_384);
     /// The worker runs [coordinated](crate::model::Attempt::is_coordinated) attempts.
-    #[doc(hidden)]
     pub const GANGS: Self = Self(32_768);
     /// The worker lists, stores and restores output files.
-    #[doc(hidden)]
     pub const OUTPUT_FILES: Self = Self(65_536);
     /// The worker supports `--build-once` and `--rebuild`.
-    #[doc(hidden)]
     pub const BUILDS: Self = Self(131_072);
     /// The worker supports `--results`.
-    #[doc(hidden)]
     pub const RESULT_LOGS: Self = Self(262_144);
     pub const ALL: Self = Self(
         Self::STREAMS.0

@@ -58,7 +58,6 @@ pub struct GpuUsage {
     /// Whether VRAM limits are enforced. Older workers do not report this.
     pub guard: Option<VramGuard>,
     /// The programs outside DRIGS that use the most VRAM, largest first.
-    #[doc(hidden)]
     pub foreign_programs: Vec<ForeignProgram>,
 }
 
@@ -131,20 +130,16 @@ impl GpuRules {
 
 impl Gpu {
     /// The start of the reason of a [withheld](Self::withhold) GPU.
-    #[doc(hidden)]
     pub const WITHHELD: &str = "withheld: ";
     /// A worker that is drained for this reason closes the driver when its GPU jobs have ended, and withholds its GPUs for it.
-    #[doc(hidden)]
     pub const MAINTENANCE: &str = "GPU maintenance (drigs worker maintain)";
 
     /// Keeps new jobs off the GPU, although it has no fault. It is stored as a quarantine, which every version respects.
-    #[doc(hidden)]
     pub fn withhold(&mut self, reason: &str) {
         self.health = GpuHealth::Quarantined { reason: format!("{}{reason}", Self::WITHHELD) };
     }
 
     /// Returns why the GPU is [withheld](Self::withhold), if it is.
-    #[doc(hidden)]
     pub fn withheld_for(&self) -> Option<&str> {
         match &self.health {
             GpuHealth::Healthy => None,
@@ -174,7 +169,6 @@ impl Gpu {
     }
 
     /// Whether GPUs of this model have no VRAM of their own, and use the machine's memory (unified memory).
-    #[doc(hidden)]
     pub fn is_unified_model(model: &str) -> bool {
         const UNIFIED: [&str; 6] = ["GB10", "Jetson", "Orin", "Thor", "Xavier", "Tegra"];
         model.split(|c: char| !c.is_ascii_alphanumeric()).any(|word| UNIFIED.contains(&word))

@@ -122,7 +122,6 @@ impl Worker {
 
     /// Returns the time since which a connected worker has not been marked unreachable. Below feature level 13, it is the time of
     /// the last registration, which every change of leader repeats.
-    #[doc(hidden)]
     pub fn connected_since(&self) -> Timestamp {
         if self.connection.number == 0 { self.registered_at } else { self.connection.since }
     }

@@ -158,7 +158,6 @@ pub struct AttemptId {
 impl AttemptId {
     const FIRST_PREPARATION: u32 = 1 << 31;
 
-    #[doc(hidden)]
     pub fn preparation(job: JobId, serial: u32) -> AttemptId {
         AttemptId {
             task: TaskId { job, index: u32::MAX },
@@ -168,7 +167,6 @@ impl AttemptId {
 
     /// Whether this is a *preparation*, which fills a worker's caches for a waiting job. The worker runs it like an attempt, but it
     /// has no GPUs, is not reported, and is not in the state.
-    #[doc(hidden)]
     pub fn is_preparation(self) -> bool {
         self.task.index == u32::MAX && self.number >= Self::FIRST_PREPARATION
     }

@@ -24,7 +24,6 @@ pub struct ParseIndexSetError {
 impl IndexSet {
     /// Maximum of [`IndexSet::count_stepped`] for a job array. Ranges can interleave and merge, so this is higher than the limit on
     /// the ranges of the result.
-    #[doc(hidden)]
     pub const MAX_STEPPED_IN_ARRAY: u64 = 10_000;
 
     pub fn new() -> Self {
@@ -39,7 +38,6 @@ impl IndexSet {
 
     /// Counts the indices that `text` gives in ranges with a step, such as `0-100:10`, without expanding them. Each such index
     /// is stored separately, whereas the rest of a set is no larger than its text.
-    #[doc(hidden)]
     pub fn count_stepped(text: &str) -> u64 {
         let stepped = text.split(',').filter_map(parse_part).filter(|(.., step)| *step > 1);
         stepped.map(|(first, last, step)| u64::from((last - first) / step) + 1).sum()

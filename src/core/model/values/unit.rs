@@ -45,7 +45,6 @@ pub struct ParseUnitError {
 
 impl Timestamp {
     /// Returns the time that is `length` earlier, or zero.
-    #[doc(hidden)]
     #[must_use]
     pub fn before(self, length: Millis) -> Timestamp {
         Timestamp(self.0.saturating_sub(length.0))

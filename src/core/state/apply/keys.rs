@@ -50,7 +50,6 @@ impl State {
     ///
     /// # Errors
     /// The write is [superseded](WriteKey).
-    #[doc(hidden)]
     pub fn check_write(&self, key: WriteKey) -> Result<bool, Rejection> {
         let [write, latest] = key.rows().map(|row| self.key_use(&row));
         if write.is_none() && latest.is_some_and(|it| it.digest.0 >= key.number.into()) {

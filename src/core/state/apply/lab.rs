@@ -10,7 +10,6 @@ use crate::state::{Command, Event, Outcome, State, Target};
 
 impl Command {
     /// Returns the [users' writes](Self::is_user_write) that this command is or wraps.
-    #[doc(hidden)]
     pub fn user_writes(&self) -> Vec<&Command> {
         match self {
             Command::Once { command, .. } => command.user_writes(),
@@ -23,7 +22,6 @@ impl Command {
 
     /// Whether a user would miss the command's effect: a request, or a job's stored result. What a cluster does by itself does not
     /// count, and neither does adding or forgetting machines, which is a part of any rebuild.
-    #[doc(hidden)]
     pub fn is_user_write(&self) -> bool {
         match self {
             Command::HoldJob { by, .. } => by.as_str() != Hold::FOR_ROOM,
@@ -63,7 +61,6 @@ impl Command {
 
 impl State {
     /// Returns the users whose removal a rebuild has undone, and who still own something.
-    #[doc(hidden)]
     pub fn returned_users(&self) -> impl Iterator<Item = &UserName> {
         self.counters.lab.returned_users.iter().filter(|&user| {
             self.secrets.keys().any(|it| it.user == *user)
@@ -74,7 +71,6 @@ impl State {
     }
 
     /// Whether a [user's write](Command::is_user_write) is one that running jobs cause without a person.
-    #[doc(hidden)]
     pub fn is_automatic(&self, write: &Command) -> bool {
         match write {
             _ if self.counters.feature_level < REQUESTS_LEVEL => false,

@@ -22,7 +22,6 @@ impl State {
     }
 
     /// Returns the list with this `key` that the user of `job` has resolved for the latest time, up to that of `job`.
-    #[doc(hidden)]
     pub fn last_package_list(&self, job: &Job, key: &str) -> Option<&PackageList> {
         let time = |job: &Job| job.spec.project().environment.as_ref()?.resolve_at;
         let lists = self.jobs.iter().rev().take(MAX_SEARCHED).filter_map(|(id, other)| {

@@ -5,7 +5,6 @@ use crate::state::{Conflict, Outcome, Rejection, State};
 
 impl State {
     /// Whether the job's owner has granted `user` read access.
-    #[doc(hidden)]
     pub fn is_reader(&self, job: JobId, user: &UserName) -> bool {
         self.counters.readers.get(&job).is_some_and(|it| Readers::includes(&it.users, user))
     }

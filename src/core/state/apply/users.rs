@@ -14,7 +14,6 @@ pub const MAX_UNFINISHED_JOBS: u64 = 100_000;
 
 impl State {
     /// Returns the users who can submit no further job.
-    #[doc(hidden)]
     pub fn users_at_job_limit(&self) -> impl Iterator<Item = &UserName> {
         self.indexes.unfinished.keys().filter(|user| self.check_job_limit(user).is_err())
     }

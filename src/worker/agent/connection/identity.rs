@@ -86,13 +86,11 @@ impl Identity {
     }
 
     /// Reads the identity in `dir` without changing anything.
-    #[doc(hidden)]
     pub fn read(dir: &Path) -> std::io::Result<Identity> {
         Ok(serde_json::from_slice(&fs::read(dir.join(FILE))?)?)
     }
 
     /// Fails if the identity in `dir` was copied from another directory.
-    #[doc(hidden)]
     pub fn check_home(dir: &Path) -> Result<(), IdentityConflict> {
         match (Identity::read(dir), fs::metadata(dir)) {
             (Ok(Identity { home: Some(home), .. }), Ok(found)) if found.ino() != home => {
