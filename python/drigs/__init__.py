@@ -37,7 +37,7 @@ from drigs.scheduler import (
 from drigs.services import Service
 from drigs.upload import Files
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 __all__ = [
     "AdmissionController",
