@@ -10,10 +10,8 @@ use common::{
     lab::{self, Lab, LabSize},
     table::{self, ResultTable},
 };
-use drigs::{
-    model::{Array, IndexSet, JobSpec},
-    worker::{clock::BootTime, process::Stat},
-};
+use drigs_core::model::{Array, IndexSet, JobSpec};
+use drigs_worker::system::{clock::BootTime, process::Stat};
 use test_lab::member::Memory;
 use test_support::wait::try_wait_until_async;
 

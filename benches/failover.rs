@@ -22,11 +22,11 @@ use common::{
     stall::Stall,
     table::{self, ResultTable},
 };
-use drigs::{
+use drigs_client::{
     api::{Api, Consistency, SubmitRequest},
-    model::{JobId, JobSpec, MilliCpus, Request, TaskState},
     rpc::client::Client,
 };
+use drigs_core::model::{JobId, JobSpec, MilliCpus, Request, TaskState};
 use rand::RngExt;
 use rustix::process::Signal;
 use test_support::wait::try_wait_until_async;

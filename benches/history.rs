@@ -19,7 +19,7 @@ use common::{
     table::{self, ResultTable},
     workers::{GPUS_PER_WORKER, Workers, gpu_job},
 };
-use drigs::model::JobId;
+use drigs_core::model::JobId;
 
 /// Time commands and dashboard requests with a short history and with ten times that history
 #[derive(Parser, Debug)]

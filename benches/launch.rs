@@ -4,12 +4,10 @@
 
 use std::{collections::BTreeMap, path::Path, time::Instant};
 
-use drigs::{
-    model::{AttemptId, JobId, Millis, TaskId},
-    worker::{
-        attempt_dir::{Ended, Held, Hooks, Launch},
-        supervisor::{Event, Supervisor},
-    },
+use drigs_core::model::{AttemptId, JobId, Millis, TaskId};
+use drigs_worker::{
+    agent::supervisor::{Event, Supervisor},
+    data::attempt_dir::{Ended, Held, Hooks, Launch},
 };
 
 #[tokio::main(flavor = "current_thread")]

@@ -19,14 +19,14 @@ use common::{
     latency::ms,
     table,
 };
-use drigs::{
+use drigs_controller::{
     blocking::BlockingExecutor,
-    state::FEATURE_LEVEL,
     store::{
         Applied, DataDir, Position, Snapshot, StateDb,
         chunk::{ChunkReader, ChunkWriter},
     },
 };
+use drigs_core::level::FEATURE_LEVEL;
 use rustix::time::{ClockId, clock_gettime};
 use test_lab::member::Memory;
 

@@ -11,7 +11,7 @@ use common::{
     load::for_each_concurrent,
     table::{self, ResultTable},
 };
-use drigs::model::JobSpec;
+use drigs_core::model::JobSpec;
 
 /// Measure a controller's memory per queued job
 #[derive(Parser, Debug)]

@@ -22,10 +22,8 @@ use common::{
     stall::Stall,
     table,
 };
-use drigs::{
-    model::{JobId, JobSpec, TaskState},
-    rpc::client::Client,
-};
+use drigs_client::rpc::client::Client;
+use drigs_core::model::{JobId, JobSpec, TaskState};
 use rustix::process::Signal;
 use test_support::wait::try_wait_until_async;
 use tokio::task::JoinSet;

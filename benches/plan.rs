@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use divan::{Bencher, black_box, counter::ItemsCount};
-use drigs::{
+use drigs_core::scheduler::explain_with;
+use drigs_core::{
     model::{
         Array, AttemptId, Backend, Bytes, EndReason, Ending, Epoch, Gpu, GpuHealth, GpuUuid,
         IndexSet, JobId, JobSpec, MilliCpus, Millis, Placement, Timestamp, WorkerId,
@@ -11,7 +12,6 @@ use drigs::{
     scheduler::{Planner, View},
     state::{Command, RegisterWorker, State, SubmitJob},
 };
-use drigs_core::scheduler::explain_with;
 use uuid::Uuid;
 
 fn main() {
@@ -42,7 +42,7 @@ fn register(state: &mut State, number: u64, cores: u64, gpus: u32) {
         lease: None,
         topology: None,
         leaves_at: None,
-        capabilities: drigs::model::Capabilities::NONE,
+        capabilities: drigs_core::model::Capabilities::NONE,
     };
     state.apply(Command::RegisterWorker(registration)).expect("a new worker can register");
 }

@@ -22,9 +22,9 @@ use common::{
     latency::{Latencies, ms},
     table::{self, ResultTable},
 };
-use drigs::{
+use drigs_controller::raft::{Config, NodeId, Raft};
+use drigs_core::{
     model::{IdempotencyKey, JobSpec, UserName},
-    raft::{Config, NodeId, Raft},
     state::{Command, SubmitJob},
 };
 use tokio_stream::wrappers::TcpListenerStream;

@@ -18,11 +18,13 @@ use common::{
     stall::Stall,
     table,
 };
-use drigs::{
+use drigs_client::{
     api::{Api as _, Consistency},
-    model::{JobId, JobSpec},
     rpc::client::Client,
-    state::FEATURE_LEVEL,
+};
+use drigs_core::{
+    level::FEATURE_LEVEL,
+    model::{JobId, JobSpec},
 };
 use test_support::wait::try_wait_until_async;
 

@@ -15,7 +15,7 @@ use common::{
     table::{self, ResultTable},
     workers::{GPUS_PER_WORKER, Workers, gpu_job},
 };
-use drigs::api::{Api as _, Consistency, TaskCountsView};
+use drigs_client::api::{Api as _, Consistency, TaskCountsView};
 use test_support::wait::try_wait_until_async;
 use tokio::time::Instant;
 

@@ -16,11 +16,11 @@ use common::{
     stall::Stall,
     table::{self, ResultTable},
 };
-use drigs::{
+use drigs_client::{
     api::{Api, Consistency},
-    model::{Array, IndexSet, JobSpec},
     rpc::client::Client,
 };
+use drigs_core::model::{Array, IndexSet, JobSpec};
 
 /// Saturate a cluster and watch for leader changes
 #[derive(Parser, Debug)]

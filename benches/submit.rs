@@ -23,11 +23,8 @@ use common::{
     stall::Stall,
     table::{self, ResultTable},
 };
-use drigs::{
-    api::Api,
-    model::{Array, IndexSet, JobSpec},
-    rpc::client::Client,
-};
+use drigs_client::{api::Api, rpc::client::Client};
+use drigs_core::model::{Array, IndexSet, JobSpec};
 use test_lab::member::Memory;
 use tokio::sync::Mutex;
 

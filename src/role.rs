@@ -17,16 +17,14 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use crate::controller::{self, ControllerArgs, GatewayArgs, StorageArgs};
-use crate::model::{Millis, Role};
-use crate::rpc::{secret::Secret, tls::TlsArgs};
-use crate::telemetry::{self, LogFormat, print_stderr};
-use crate::worker::{
-    self, WorkerArgs,
-    account::{Account, RunAs},
-    driver::gpu_env::GpuIds,
-    gpu::guard,
-};
+use drigs_client::rpc::{secret::Secret, tls::TlsArgs};
+use drigs_client::telemetry::{self, LogFormat, print_stderr};
+use drigs_controller::{self as controller, ControllerArgs, GatewayArgs, StorageArgs};
+use drigs_core::model::{Millis, Role};
+use drigs_worker::agent::connection::identity::IdentityConflict;
+use drigs_worker::agent::{driver::gpu_env::GpuIds, gpu::guard};
+use drigs_worker::system::account::{Account, RunAs};
+use drigs_worker::{self as worker, WorkerArgs};
 
 /// Flags of `drigs server`, which runs a controller and a worker on one machine.
 #[derive(Args, Clone, Debug)]
@@ -255,7 +253,7 @@ where
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             print_stderr(format_args!("{program}: {error:#}"));
-            match error.is::<worker::identity::IdentityConflict>() {
+            match error.is::<IdentityConflict>() {
                 true => ExitCode::from(EXIT_IDENTITY),
                 false => ExitCode::FAILURE,
             }

@@ -8,14 +8,16 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use drigs::{
+use drigs_controller::{
     blocking::BlockingExecutor,
+    store::{Applied, DataDir, LogDb, Rows, StateDb},
+};
+use drigs_core::{
     model::{
         AttemptId, Backend, Bytes, EndReason, Ending, Epoch, IdempotencyKey, JobId, JobSpec,
         MilliCpus, Placement, Slice, TaskId, Timestamp, UserName, WorkerId, WorkerName,
     },
     state::{Batch, Command, Event, RegisterWorker, State, SubmitJob},
-    store::{Applied, DataDir, LogDb, Rows, StateDb},
 };
 use test_support::wait::try_wait_until_async;
 use uuid::Uuid;
@@ -210,7 +212,7 @@ fn register(store: &mut Store<'_>) -> anyhow::Result<WorkerId> {
         lease: None,
         topology: None,
         leaves_at: None,
-        capabilities: drigs::model::Capabilities::NONE,
+        capabilities: drigs_core::model::Capabilities::NONE,
     })])?;
     let [Event::WorkerRegistered(worker)] = events[..] else {
         bail!("unexpected events after registering a worker: {events:?}");

@@ -3,10 +3,8 @@
 use std::{fs, path::Path, time::Duration};
 
 use anyhow::Context as _;
-use drigs::{
-    model::JobSpec,
-    rpc::client::{Client, ClientConfig},
-};
+use drigs_client::rpc::client::{Client, ClientConfig};
+use drigs_core::model::JobSpec;
 use futures::future::try_join_all;
 use rustix::process::Signal;
 use test_lab::detached::{Detached, controller};

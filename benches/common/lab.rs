@@ -10,12 +10,14 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use drigs::{
-    api::{Api, ClusterView, JobFilter, JobView, SubmitRequest, TaskFilter, TaskView},
-    api::{Consistency, JobAction, TargetRef},
-    model::{IdempotencyKey, JobId, JobSpec, TaskState, UserName},
+use drigs_client::{
+    api::{
+        Api, ClusterView, Consistency, JobAction, JobFilter, JobView, SubmitRequest, TargetRef,
+        TaskFilter, TaskView,
+    },
     rpc::client::{Client, ClientConfig},
 };
+use drigs_core::model::{IdempotencyKey, JobId, JobSpec, TaskState, UserName};
 use rustix::process::Signal;
 use tempfile::TempDir;
 use test_lab::{

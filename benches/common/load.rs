@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use drigs::rpc::client::Client;
+use drigs_client::rpc::client::Client;
 use tokio::task::JoinSet;
 
 use super::{lab::Lab, latency::Latencies};

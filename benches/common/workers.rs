@@ -9,22 +9,20 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use drigs::{
-    model::{
-        Assignment, AssignmentStamp, Assignments, AttemptId, AttemptReport, Backend, Bytes,
-        Capabilities, EndReason, Ending, Epoch, Gpu, GpuHealth, GpuUsage, GpuUuid, Isolation,
-        JobId, JobSpec, Metrics, MilliCpus, Millis, Phase, RenewalReport, Sample, Series,
-        Timestamp, VramGuard, WorkerName,
-    },
-    rpc::{
-        connector::Connector,
-        hub_client::Session,
-        session::{ControllerMessage, Hello, RegisterWorker, Report, WorkerMessage},
-    },
-    worker::{
-        credential::Credential,
-        link::{ControllerPicker, Joined, Link, SessionEnd},
-    },
+use drigs_client::rpc::{
+    connector::Connector,
+    hub_client::Session,
+    session::{ControllerMessage, Hello, RegisterWorker, Report, WorkerMessage},
+};
+use drigs_core::model::{
+    Assignment, AssignmentStamp, Assignments, AttemptId, AttemptReport, Backend, Bytes,
+    Capabilities, EndReason, Ending, Epoch, Gpu, GpuHealth, GpuUsage, GpuUuid, Isolation, JobId,
+    JobSpec, Metrics, MilliCpus, Millis, Phase, RenewalReport, Sample, Series, Timestamp,
+    VramGuard, WorkerName,
+};
+use drigs_worker::agent::connection::{
+    credential::Credential,
+    link::{ControllerPicker, Joined, Link, SessionEnd},
 };
 use futures::StreamExt as _;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

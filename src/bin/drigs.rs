@@ -3,13 +3,12 @@
 use std::{ffi::OsString, process::ExitCode};
 
 #[cfg(target_os = "linux")]
-use clap::{CommandFactory as _, Parser};
-#[cfg(target_os = "linux")]
-use drigs::{
-    cli::{self, lab::LabArgs},
-    controller::{self, ControllerArgs},
-    role::{self, ServerArgs},
-    worker::{self, WorkerArgs},
+use {
+    clap::{CommandFactory as _, Parser},
+    drigs::role::{self, ServerArgs},
+    drigs_cli::lab::LabArgs,
+    drigs_controller::{ControllerArgs, OfflineTools},
+    drigs_worker::{MachineDoctor, WorkerArgs},
 };
 
 #[cfg(target_os = "linux")]
@@ -19,7 +18,7 @@ static ALLOCATOR: role::Allocator = role::Allocator;
 /// Subcommands that run a service instead of the client.
 #[cfg(target_os = "linux")]
 #[derive(Parser)]
-#[command(name = "drigs", version, long_version = drigs::long_version(), propagate_version = true, disable_help_subcommand = true)]
+#[command(name = "drigs", version, long_version = drigs_core::long_version(), propagate_version = true, disable_help_subcommand = true)]
 enum Role {
     /// Run a controller
     Controller(ControllerArgs),
@@ -35,19 +34,19 @@ enum Role {
 
 #[cfg(target_os = "linux")]
 fn main() -> ExitCode {
-    worker::run_if_asked();
-    if let Some(code) = cli::run_slurm_command() {
+    drigs_worker::run_if_asked();
+    if let Some(code) = drigs_cli::run_slurm_command() {
         return code;
     }
     let args: Vec<OsString> = std::env::args_os().collect();
     if !is_role(&args, std::env::var_os("DRIGS_JOIN").is_some()) {
-        return cli::main(args, &controller::OfflineTools, &Role::command());
+        return drigs_cli::main(args, &OfflineTools, &MachineDoctor, &Role::command());
     }
-    match cli::parse("drigs", args) {
+    match drigs_cli::parse("drigs", args) {
         Ok(Role::Controller(args)) => role::controller(args),
         Ok(Role::Worker(args)) => role::worker(*args),
         Ok(Role::Server(args)) => role::server(args),
-        Ok(Role::Lab(args)) => cli::run_lab(args),
+        Ok(Role::Lab(args)) => drigs_cli::run_lab(args),
         Ok(Role::Machine(command)) => drigs_machine::run(command, &Role::command()),
         Err(code) => code,
     }

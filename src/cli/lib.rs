@@ -1,6 +1,6 @@
 //! The `drigs` command-line client. Each command has a module; `screen` formats the output.
 //!
-//! This is an internal crate. Its API is unstable and can change in any release; programs use the `drigs` crate.
+//! This is an internal crate. Its API can change in any release.
 
 mod admin;
 mod attach;

@@ -1,6 +1,6 @@
 //! What clients, controllers and workers share: the API, its gRPC transport, job specs, file transfers and logging.
 //!
-//! This is an internal crate. Its API is unstable and can change in any release; programs use the `drigs` crate.
+//! This is an internal crate. Its API can change in any release.
 
 #![allow(
     missing_debug_implementations,
@@ -10,7 +10,6 @@
 pub mod api;
 pub mod blob;
 mod clock;
-mod compat;
 pub mod doctor;
 pub mod durable;
 pub mod firewall;

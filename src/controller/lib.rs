@@ -1,12 +1,11 @@
 //! The controller replicates the state, serves clients and workers, and schedules jobs while it is the leader.
 //!
-//! This is an internal crate. Its API is unstable and can change in any release; programs use the `drigs` crate.
+//! This is an internal crate. Its API can change in any release.
 
 pub mod auth;
 mod blobs;
 pub mod blocking;
 mod calls;
-mod compat;
 mod daemon;
 mod gateway;
 mod history;

@@ -3,12 +3,11 @@
 //! The replicated state is one value, [`state::State`], changed only by commands that every controller applies in log order.
 //! [`scheduler`] decides where tasks run.
 //!
-//! This is an internal crate. Its API is unstable and can change in any release; programs use the `drigs` crate.
+//! This is an internal crate. Its API can change in any release.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod autopilot;
-mod compat;
 pub mod level;
 pub mod model;
 pub mod replay;

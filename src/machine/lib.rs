@@ -3,7 +3,7 @@
 //! The commands write the machine's settings and start the agent. The agent reports to the controllers, and starts, stops and upgrades
 //! the ordinary controller and worker programs as they order.
 //!
-//! This is an internal crate. Its API is unstable and can change in any release; programs use the `drigs` crate.
+//! This is an internal crate. Its API can change in any release.
 
 mod agent;
 mod args;

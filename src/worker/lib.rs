@@ -1,9 +1,8 @@
 //! The worker connects to the controllers, runs the attempts assigned to it, and reports their results until acknowledged.
 //!
-//! This is an internal crate. Its API is unstable and can change in any release; programs use the `drigs` crate.
+//! This is an internal crate. Its API can change in any release.
 
 pub mod agent;
-mod compat;
 pub mod data;
 mod doctor;
 pub mod launcher;

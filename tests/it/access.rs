@@ -8,19 +8,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use drigs::api::{
+use drigs_client::api::{
     Answer, Api, ApiError, Consistency, ErrorKind, JobAction, JobFilter, LogRequest, MemberAction,
     SubmitRequest, TargetRef, TaskFilter, WorkerAction, new_key,
 };
-use drigs::model::{
-    Backend, Bytes, Epoch, Grant, JobId, JobSpec, MilliCpus, Policy, Queue, QueueName, Role,
-    RuleChange, TaskId, TaskState, TokenChange, TokenHash, TokenName, UserName, WorkerName,
-};
-use drigs::rpc::{
+use drigs_client::rpc::{
     client::{Client, ClientConfig},
     connector::Connector,
     hub_client::{HubClient, Session},
     session::{ControllerMessage, Hello, RegisterWorker, WorkerMessage},
+};
+use drigs_core::model::{
+    Backend, Bytes, Epoch, Grant, JobId, JobSpec, MilliCpus, Policy, Queue, QueueName, Role,
+    RuleChange, TaskId, TaskState, TokenChange, TokenHash, TokenName, UserName, WorkerName,
 };
 use expect_test::expect;
 use futures::StreamExt as _;
@@ -300,7 +300,7 @@ pub fn hello(worker: Uuid, name: &str) -> WorkerMessage {
             lease: None,
             topology: None,
             leaves_at: None,
-            capabilities: drigs::model::Capabilities::NONE,
+            capabilities: drigs_core::model::Capabilities::NONE,
         },
         incarnation: Uuid::new_v4(),
         cluster_id: None,

@@ -2,8 +2,8 @@
 
 use std::{fs, path::Path, process::Command};
 
-use drigs::api::Api;
-use drigs::model::{JobSpec, TaskState};
+use drigs_client::api::Api;
+use drigs_core::model::{JobSpec, TaskState};
 
 use crate::lab::{Lab, alive, lines, shell, text, wait_until};
 

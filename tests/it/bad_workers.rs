@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::symlink};
 
-use drigs::model::{JobId, TaskState};
+use drigs_core::model::{JobId, TaskState};
 
 use crate::lab::{Lab, signal, text, wait_until};
 use crate::startup_errors::move_worker_onto_tmpfs;

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use drigs::model::{Checkpoint, JobId, JobSpec, Layout, Millis, Notice, TaskState};
+use drigs_core::model::{Checkpoint, JobId, JobSpec, Layout, Millis, Notice, TaskState};
 
 use crate::lab::{Lab, lines, shell, signal, wait_until};
 

@@ -8,8 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use drigs::api::{Api, WorkerAction};
-use drigs::model::{
+use drigs_client::api::{Api, WorkerAction};
+use drigs_core::model::{
     Array, IndexSet, JobId, JobSpec, LostAfter, MilliCpus, Millis, Request, TaskState,
 };
 

@@ -7,7 +7,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use drigs::model::{
+use drigs_core::model::{
     Backend, Bytes, Container, Distribution, JobSpec, Launcher, Pull, Retry, TaskState,
 };
 use tempfile::TempDir;
@@ -169,7 +169,7 @@ fn report_41_43_45_51_52_jobs_in_containers_are_jobs_like_others() {
 
     // A cancelled container that ignores SIGTERM is removed after its grace period.
     let mut spec = in_container(&lab, "trap '' TERM; echo up; while true; do sleep 0.1; done");
-    spec.stop.grace = drigs::model::Millis::from_secs(1);
+    spec.stop.grace = drigs_core::model::Millis::from_secs(1);
     let job = lab.submit(spec);
     wait_until("the job runs", || lab.drigs(&["logs", &job.to_string()]).stdout == b"up\n");
     lab.run_ok(&["cancel", &job.to_string()]);

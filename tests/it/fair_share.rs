@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use drigs::model::{JobId, JobSpec, Layout, TaskState};
+use drigs_core::model::{JobId, JobSpec, Layout, TaskState};
 use serde_json::Value;
 
 use crate::lab::{Lab, lines, shell, text};

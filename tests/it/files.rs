@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use drigs::model::TaskState;
+use drigs_core::model::TaskState;
 
 use crate::lab::Lab;
 

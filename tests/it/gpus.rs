@@ -10,8 +10,8 @@ use std::{
     process::Command,
 };
 
-use drigs::api::{Api, Consistency, GpuView};
-use drigs::model::{Bytes, JobId, JobSpec, Retry, TaskState};
+use drigs_client::api::{Api, Consistency, GpuView};
+use drigs_core::model::{Bytes, JobId, JobSpec, Retry, TaskState};
 use serde_json::{Value, json};
 
 use crate::{

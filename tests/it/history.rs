@@ -2,10 +2,10 @@
 
 use std::{fs, path::PathBuf, process::Command};
 
-use drigs::api::{
+use drigs_client::api::{
     Api, Consistency, EventCursor, EventFilter, EventPage, UtilizationFilter, UtilizationReport,
 };
-use drigs::model::{JobId, JobSpec, Millis, TaskState, Timestamp};
+use drigs_core::model::{JobId, JobSpec, Millis, TaskState, Timestamp};
 use serde_json::Value;
 
 use crate::lab::{DRIGS, Lab, TIMEOUT, alive, shell, signal, text, wait_until};

@@ -1,7 +1,7 @@
 //! Checks that the source files of each crate have no import cycles.
 //!
-//! A file depends on the file that *defines* each item that it imports, re-exports or names by a path. Test code and deprecated
-//! aliases are ignored. Method calls are not resolved, because that needs type information.
+//! A file depends on the file that *defines* each item that it imports, re-exports or names by a path. Test code is ignored.
+//! Method calls are not resolved, because that needs type information.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -109,13 +109,12 @@ fn planted_cycles_are_found() {
 }
 
 #[test]
-fn facades_tests_aliases_and_text_are_not_cycles() {
+fn facades_tests_and_text_are_not_cycles() {
     for code in [
         "use crate::b::Leaf;",
         "use anyhow::anyhow; use other::b::Alias;",
         "#[cfg(test)] mod tests { use crate::b::Alias; }",
         "impl A { #[cfg(test)] fn f(_: crate::b::Alias) {} }",
-        "#[deprecated] pub type Old = crate::b::Alias;",
         "/** [`crate::b::Alias`] */ fn f() { println!(\"crate::b::Alias\") }",
     ] {
         assert_eq!(cycles_with(code), "", "{code}");

@@ -4,8 +4,9 @@ mod progress;
 
 use std::fs;
 
-use drigs::model::{Bytes, JobId, JobSpec, Millis, TaskState, Timestamp};
-use drigs::{replay, spec};
+use drigs_client::spec;
+use drigs_core::model::{Bytes, JobId, JobSpec, Millis, TaskState, Timestamp};
+use drigs_core::replay;
 
 use crate::lab::{Lab, wait_until};
 

@@ -2,8 +2,8 @@
 
 use std::{fs, time::Duration};
 
-use drigs::model::{JobId, Millis, TaskState, Timestamp};
-use drigs::worker::clock::wall_clock;
+use drigs_core::model::{JobId, Millis, TaskState, Timestamp};
+use drigs_worker::system::clock::wall_clock;
 use serde_json::Value;
 
 use crate::lab::{Lab, lines, text, wait_until};

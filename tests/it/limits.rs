@@ -1,7 +1,7 @@
 //! Oversized requests against a real controller. `benches/refusals.py` measures their time and memory.
 
-use drigs::api::{Api as _, ErrorKind, UpdateRequest, new_key};
-use drigs::model::{Backend, Distribution, JobSpec, JobUpdate};
+use drigs_client::api::{Api as _, ErrorKind, UpdateRequest, new_key};
+use drigs_core::model::{Backend, Distribution, JobSpec, JobUpdate};
 
 use crate::lab::{Lab, shell};
 

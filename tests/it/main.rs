@@ -37,7 +37,6 @@ mod skips;
 mod startup_errors;
 mod supervision;
 mod support;
-mod surface;
 mod third_party;
 mod tidy;
 mod tls;

@@ -1,7 +1,7 @@
 //! Adding, removing, replacing and recovering controllers, with real processes.
 
-use drigs::api::{Api, ClusterView};
-use drigs::model::{JobId, TaskState};
+use drigs_client::api::{Api, ClusterView};
+use drigs_core::model::{JobId, TaskState};
 
 use crate::lab::{Lab, alive, exit_code, lines, shell, text, wait_until};
 
@@ -131,7 +131,7 @@ fn recovery_from_a_lost_majority_fences_the_old_members() {
     let mut lab =
         Lab::start(&["--controllers", "3", "--workers", "2", "--cpus", "4", "--lease", "4s"]);
     let running = [long_job(&lab, "one"), long_job(&lab, "two")];
-    let held = lab.submit(drigs::model::JobSpec { held: true, ..shell("held", "true") });
+    let held = lab.submit(drigs_core::model::JobSpec { held: true, ..shell("held", "true") });
     wait_until("all controllers have caught up", || {
         view(&lab).members.iter().all(|member| member.lag == Some(0))
     });

@@ -1,4 +1,4 @@
-//! Parses a crate's modules, and resolves paths to the files that define their items. Test code and deprecated items are ignored.
+//! Parses a crate's modules, and resolves paths to the files that define their items. Test code is ignored.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,8 +30,6 @@ pub struct Module {
     pub imports: BTreeMap<String, Segments>,
     pub globs: Vec<Segments>,
     pub references: Vec<Segments>,
-    /// The items as written, without those of tests.
-    pub items: Vec<Item>,
 }
 
 impl Module {
@@ -90,7 +88,6 @@ impl Visit<'_> for Module {
         };
         if !is_ignored(attributes) {
             self.definitions.extend(name.map(ToString::to_string));
-            self.items.push(item.clone());
             visit::visit_item(self, item);
         }
     }
@@ -125,9 +122,8 @@ impl Visit<'_> for Module {
 
 fn is_ignored(attributes: &[Attribute]) -> bool {
     attributes.iter().any(|it| {
-        it.path().is_ident("deprecated")
-            || it.path().is_ident("cfg")
-                && it.meta.require_list().is_ok_and(|it| it.tokens.to_string().contains("test"))
+        it.path().is_ident("cfg")
+            && it.meta.require_list().is_ok_and(|it| it.tokens.to_string().contains("test"))
     })
 }
 
@@ -223,14 +219,6 @@ impl Crate {
 }
 
 /// Returns the segments of `path`.
-pub fn segments(path: &syn::Path) -> Segments {
+fn segments(path: &syn::Path) -> Segments {
     path.segments.iter().map(|it| it.ident.to_string()).collect()
-}
-
-/// Returns each name that a `use` item imports, with its path. The name of a glob is `*`.
-pub fn imports(item: &syn::ItemUse) -> Vec<(String, Segments)> {
-    let mut module = Module::default();
-    module.visit_item_use(item);
-    let globs = module.globs.into_iter().map(|path| (String::from("*"), path));
-    module.imports.into_iter().chain(globs).collect()
 }

@@ -9,7 +9,7 @@ use std::{
     process::{Child, Command},
 };
 
-use drigs::model::TaskState;
+use drigs_core::model::TaskState;
 
 use crate::{
     access::token,

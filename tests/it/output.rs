@@ -2,7 +2,7 @@
 
 use std::{fs, os::fd::AsFd, path::PathBuf};
 
-use drigs::model::{JobId, JobSpec, Retry, TaskState};
+use drigs_core::model::{JobId, JobSpec, Retry, TaskState};
 
 use crate::lab::{Lab, shell, text, wait_until};
 

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use drigs::model::{JobId, JobSpec, TaskState};
+use drigs_core::model::{JobId, JobSpec, TaskState};
 
 use crate::lab::{Lab, alive, lines, shell, text, wait_until};
 

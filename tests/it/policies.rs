@@ -1,6 +1,6 @@
 //! `drigs policy set` changes job order and placement without a restart.
 
-use drigs::model::{JobId, JobSpec, Millis, TaskState};
+use drigs_core::model::{JobId, JobSpec, Millis, TaskState};
 
 use crate::lab::{Lab, shell};
 

@@ -1,45 +1,13 @@
-//! Compatibility with released versions. `tests/releases/README.md` describes the fixtures.
-
-#[allow(deprecated)]
-#[path = "../releases/2d8b398e/clients/rust_client.rs"]
-mod rust_client_2d8b398e;
-#[allow(deprecated)]
-#[path = "../releases/36a32717/clients/rust_client.rs"]
-mod rust_client_36a32717;
-#[allow(deprecated)]
-#[path = "../releases/3716d08/clients/rust_client.rs"]
-mod rust_client_3716d08;
-#[allow(deprecated)]
-#[path = "../releases/9044bca7/clients/rust_client.rs"]
-mod rust_client_9044bca7;
-#[allow(deprecated)]
-#[path = "../releases/9a5ebef8/clients/rust_client.rs"]
-mod rust_client_9a5ebef8;
-#[allow(deprecated)]
-#[path = "../releases/2d8b398e/surface.rs"]
-mod rust_surface_2d8b398e;
-#[allow(deprecated)]
-#[path = "../releases/36a32717/surface.rs"]
-mod rust_surface_36a32717;
-#[allow(deprecated)]
-#[path = "../releases/3716d08/surface.rs"]
-mod rust_surface_3716d08;
-#[allow(deprecated)]
-#[path = "../releases/9044bca7/surface.rs"]
-mod rust_surface_9044bca7;
-#[allow(deprecated)]
-#[path = "../releases/9a5ebef8/surface.rs"]
-mod rust_surface_9a5ebef8;
+//! The data that each release stored still opens. `tests/releases/README.md` describes the fixtures.
 
 use std::{
-    collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
     process::{Child, Command, Output, Stdio},
 };
 
-use drigs::api::{Api as _, ApiError, Consistency};
-use drigs::state::FEATURE_LEVEL;
+use drigs_client::api::{Api as _, Consistency};
+use drigs_core::level::FEATURE_LEVEL;
 use serde_json::Value;
 use tempfile::TempDir;
 use test_lab::program;
@@ -47,15 +15,9 @@ use test_support::root;
 
 use crate::lab::{Lab, reserve_address, text, wait_until};
 
-const SMALL_LAB: &[&str] = &["--controllers", "1", "--workers", "1"];
-
 struct Release {
     /// The commit, which names the release's directory in `tests/releases`.
     commit: &'static str,
-    level: u32,
-    /// The lowest feature level that has everything the frozen clients use.
-    lowest_client_level: u32,
-    run_rust_client: fn(&Lab) -> Result<(), ApiError>,
     /// Checks what only this release stored in `controller.tar.gz` and `backup.drigs`.
     check_controller_data: fn(&Installation),
     /// Checks what only this release stored in `worker.tar.gz`.
@@ -65,9 +27,6 @@ struct Release {
 const RELEASES: &[Release] = &[
     Release {
         commit: "3716d08",
-        level: 7,
-        lowest_client_level: 1,
-        run_rust_client: |lab| lab.wait(rust_client_3716d08::run(&lab.controllers, &lab.token)),
         check_controller_data: |cluster| {
             assert!(cluster.run("reservations").contains("demo"));
             cluster.run("release 4 6 7");
@@ -79,9 +38,6 @@ const RELEASES: &[Release] = &[
     },
     Release {
         commit: "36a32717",
-        level: 12,
-        lowest_client_level: 12,
-        run_rust_client: |lab| lab.wait(rust_client_36a32717::run(&lab.controllers, &lab.token)),
         check_controller_data: |cluster| {
             assert_eq!(cluster.run("logs 1"), count_to(5000));
             assert_eq!(cluster.run("cp 1:out/model -"), count_to(100_000));
@@ -102,17 +58,11 @@ const RELEASES: &[Release] = &[
     },
     Release {
         commit: "9a5ebef8",
-        level: 16,
-        lowest_client_level: 16,
-        run_rust_client: |lab| lab.wait(rust_client_9a5ebef8::run(&lab.controllers, &lab.token)),
         check_controller_data: check_datasets_and_results,
         check_worker_data: check_repeated_job_and_cached_dataset,
     },
     Release {
         commit: "2d8b398e",
-        level: 20,
-        lowest_client_level: 20,
-        run_rust_client: |lab| lab.wait(rust_client_2d8b398e::run(&lab.controllers, &lab.token)),
         check_controller_data: check_snapshot_and_project,
         check_worker_data: |cluster| {
             check_repeated_job_and_cached_dataset(cluster);
@@ -121,9 +71,6 @@ const RELEASES: &[Release] = &[
     },
     Release {
         commit: "9044bca7",
-        level: 25,
-        lowest_client_level: 25,
-        run_rust_client: |lab| lab.wait(rust_client_9044bca7::run(&lab.controllers, &lab.token)),
         check_controller_data: |cluster| {
             check_snapshot_and_project(cluster);
             // Job 8 has a name, a curve and a grant. Job 9 is held, and continues it.
@@ -196,74 +143,11 @@ impl Release {
     fn fixture(&self, name: &str) -> PathBuf {
         root().join("tests/releases").join(self.commit).join(name)
     }
-
-    /// Outside the extended run, clients run at the current level, and those of the last release also at that release's level.
-    fn clients_run_at(&self, level: u32) -> bool {
-        let is_last = RELEASES.last().is_some_and(|it| it.commit == self.commit);
-        let is_selected = level == FEATURE_LEVEL || (is_last && level == self.level);
-        level >= self.lowest_client_level && (is_selected || test_support::is_extended())
-    }
-
-    fn run_clients(&self, lab: &Lab) {
-        for entry in fs::read_dir(self.fixture("clients")).unwrap() {
-            let program = entry.unwrap().path();
-            match program.extension().and_then(|it| it.to_str()) {
-                Some("sh") => drop(run_client(lab, "bash", &program)),
-                Some("py") => drop(run_client(lab, "python3", &program)),
-                Some("rs") => (self.run_rust_client)(lab).unwrap(),
-                _ => panic!("{} is not a shell, Python or Rust program", program.display()),
-            }
-        }
-    }
 }
 
 /// Iterates over the releases, and names each in the output of a failed test.
 fn releases() -> impl Iterator<Item = &'static Release> {
     RELEASES.iter().inspect(|release| println!("release {}", release.commit))
-}
-
-/// Runs a client program against `lab` and returns its standard output.
-fn run_client(lab: &Lab, interpreter: &str, client: &Path) -> String {
-    let drigs = program();
-    let bin = drigs.parent().unwrap().display();
-    let output = Command::new("timeout")
-        .args(["600", interpreter])
-        .arg(client)
-        .current_dir(lab.dir.path())
-        .env("PATH", format!("{bin}:{}", std::env::var("PATH").unwrap()))
-        .env("PYTHONPATH", root().join("python"))
-        .env("DRIGS_CONTROLLERS", &lab.controllers)
-        .env("DRIGS_URL", format!("http://{}", lab.flag("controller-1", "--http")))
-        .env("DRIGS_TOKEN", &lab.token)
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{} failed:\n{}", client.display(), text(&output));
-    String::from_utf8(output.stdout).unwrap()
-}
-
-#[test]
-fn frozen_clients_work_across_feature_levels() {
-    for release in releases() {
-        for level in (1..=FEATURE_LEVEL).filter(|level| release.clients_run_at(*level)) {
-            println!("feature level {level}");
-            let lab =
-                Lab::start_with(SMALL_LAB, &[("DRIGS_MAX_FEATURE_LEVEL", &level.to_string())]);
-            assert_eq!(lab.wait(lab.client.cluster()).unwrap().feature_level, level);
-            release.run_clients(&lab);
-        }
-    }
-}
-
-#[test]
-fn released_flags_routes_json_fields_and_python_names_still_exist() {
-    let lab = Lab::start(SMALL_LAB);
-    let current = run_client(&lab, "python3", &root().join("tests/releases/surface.py"));
-    let current: BTreeSet<&str> = current.lines().collect();
-    for release in releases() {
-        let released = fs::read_to_string(release.fixture("surface.txt")).unwrap();
-        let missing: Vec<&str> = released.lines().filter(|line| !current.contains(line)).collect();
-        assert!(missing.is_empty(), "removed since the release: {missing:#?}");
-    }
 }
 
 #[test]

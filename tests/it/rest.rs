@@ -6,8 +6,8 @@ use std::{
     net::TcpStream,
 };
 
-use drigs::api::{Api as _, ErrorKind, LogRequest};
-use drigs::model::{JobSpec, TaskId, TaskState};
+use drigs_client::api::{Api as _, ErrorKind, LogRequest};
+use drigs_core::model::{JobSpec, TaskId, TaskState};
 use expect_test::{Expect, expect};
 use futures::StreamExt as _;
 use serde_json::{Value, json};
@@ -146,7 +146,7 @@ fn a_returned_spec_can_be_resubmitted_idempotently() {
         call_with(&lab, 1, "POST", "/v1/jobs", &spec, &headers).json()
     };
     assert_eq!((&again()["job_id"], &again()["job_id"]), (&json!("2"), &json!("2")));
-    lab.wait_for_state(drigs::model::JobId(2), TaskState::Completed);
+    lab.wait_for_state(drigs_core::model::JobId(2), TaskState::Completed);
     let tasks = call(&lab, 1, "GET", "/v1/jobs/2/tasks?limit=3", "");
     assert_eq!(
         (tasks.json().as_array().map(Vec::len), tasks.header("x-next-cursor")),
@@ -184,7 +184,7 @@ fn events_and_usage_are_served_by_every_controller() {
     lab.wait_for_feature_level();
     wait_for_history(&lab, 0);
     lab.run_ok(&["submit", "-G", "1", "-J", "told", "--", "true"]);
-    lab.wait_for_state(drigs::model::JobId(1), TaskState::Completed);
+    lab.wait_for_state(drigs_core::model::JobId(1), TaskState::Completed);
     let event_names = |reply: &Reply| -> Vec<String> {
         let events = reply.json();
         let events = events.as_array().expect("a list").iter();

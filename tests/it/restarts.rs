@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, env, fs, path::Path, thread::sleep, time::Duration};
 
-use drigs::model::TaskState;
+use drigs_core::model::TaskState;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use crate::{

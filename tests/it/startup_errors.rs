@@ -8,9 +8,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use drigs::model::{Epoch, TaskState, WorkerName};
-use drigs::rpc::session::{ControllerMessage, Hello, WorkerMessage};
-use drigs::state::RegisterWorker;
+use drigs_client::rpc::session::{ControllerMessage, Hello, WorkerMessage};
+use drigs_core::model::{Epoch, TaskState, WorkerName};
+use drigs_core::state::RegisterWorker;
 use futures::StreamExt;
 use test_support::wait::try_wait_until;
 use uuid::Uuid;
@@ -327,7 +327,9 @@ fn a_controller_exits_on_a_full_disk_and_recovers_with_free_space() {
     let before = starts(&lab);
     lab.restart(&victim);
     wait_until("the controller has opened its databases", || starts(&lab) > before);
-    wait_until("the cluster serves", || lab.wait(drigs::api::Api::cluster(&lab.client)).is_ok());
+    wait_until("the cluster serves", || {
+        lab.wait(drigs_client::api::Api::cluster(&lab.client)).is_ok()
+    });
     let filler = mount.fill();
     let pid = lab.pid(&victim);
     wait_until("the controller exits on the full disk", || {
@@ -342,7 +344,7 @@ fn a_controller_exits_on_a_full_disk_and_recovers_with_free_space() {
     lab.kill(&victim);
     lab.restart(&victim);
     wait_until("the controller has caught up", || {
-        let view = lab.wait(drigs::api::Api::cluster(&lab.client));
+        let view = lab.wait(drigs_client::api::Api::cluster(&lab.client));
         view.is_ok_and(|view| view.members.iter().all(|it| it.has_caught_up(50)))
     });
     lab.kill(&victim);
@@ -456,16 +458,16 @@ fn a_worker_with_clock_skew_is_ready_with_a_warning() {
             epoch: Epoch(1),
             address: String::from("late"),
             version: String::from("test"),
-            cpus: drigs::model::MilliCpus::from_cores(1),
-            memory: drigs::model::Bytes::from_gib(1),
+            cpus: drigs_core::model::MilliCpus::from_cores(1),
+            memory: drigs_core::model::Bytes::from_gib(1),
             gpus: Vec::new(),
             labels: std::collections::BTreeMap::new(),
-            backends: [drigs::model::Backend::Native].into(),
+            backends: [drigs_core::model::Backend::Native].into(),
             ephemeral: false,
             lease: None,
             topology: None,
             leaves_at: None,
-            capabilities: drigs::model::Capabilities::NONE,
+            capabilities: drigs_core::model::Capabilities::NONE,
         },
         incarnation: Uuid::new_v4(),
         cluster_id: None,

@@ -6,7 +6,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use drigs::model::{JobId, TaskState};
+use drigs_core::model::{JobId, TaskState};
 use expect_test::expect;
 
 use crate::lab::{Lab, wait_until};

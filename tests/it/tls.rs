@@ -2,7 +2,7 @@
 
 use std::{path::Path, process::Command};
 
-use drigs::model::TaskState;
+use drigs_core::model::TaskState;
 
 use crate::lab::{DRIGS, Lab, shell, text, wait_until};
 

@@ -2,8 +2,9 @@
 
 use std::fs;
 
-use drigs::model::{JobId, Millis, Queue, TaskState};
-use drigs::{api::Api as _, worker::clock::wall_clock};
+use drigs_client::api::Api as _;
+use drigs_core::model::{JobId, Millis, Queue, TaskState};
+use drigs_worker::system::clock::wall_clock;
 use serde_json::Value;
 
 use crate::lab::{Lab, lines, text, wait_until};
@@ -162,7 +163,7 @@ fn failed_tasks_and_their_dependents_run_again() {
 
     fs::write(file("fixed"), "").unwrap();
     fs::remove_file(file("ran")).unwrap();
-    let before = drigs::api::json::rfc3339(wall_clock().0);
+    let before = drigs_client::api::json::rfc3339(wall_clock().0);
     run(&lab, "requeue 1 3 --state failed");
     lab.wait_for_state(source, TaskState::Completed);
     lab.wait_for_state(each, TaskState::Completed);

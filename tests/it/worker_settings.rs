@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf};
 
-use drigs::model::{JobSpec, TaskState};
+use drigs_core::model::{JobSpec, TaskState};
 
 use crate::lab::{Lab, shell, wait_until};
 

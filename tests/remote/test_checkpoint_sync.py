@@ -19,7 +19,7 @@ class CheckpointTest(ClusterTest):
     options = {"controllers": 1, "workers": 0, "run_as": "daemon"}
 
     def add_worker(self, *args):
-        env = {"DRIGS_LOG": "info,drigs::worker::staging=debug"}
+        env = {"DRIGS_LOG": "info,drigs_worker::agent::staging=debug"}
         return self.cluster.add_worker(["--label", f"test={self._testMethodName}", *args], env=env)
 
     def submit(self, *args):

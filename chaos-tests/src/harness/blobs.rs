@@ -9,10 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use drigs::{
-    api::Api as _,
-    model::{JobId, TaskState},
-};
+use drigs_client::api::Api as _;
+use drigs_core::model::{JobId, TaskState};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::{

@@ -6,16 +6,16 @@ use std::{
     time::Duration,
 };
 
-use drigs::{
+use drigs_client::{
     api::{
         Api, ApiError, Consistency, ErrorKind, JobAction, JobDetail, SubmitRequest, TargetRef,
         TaskCountsView,
     },
-    model::{
-        Array, Bytes, GpuRequest, IdempotencyKey, IndexSet, JobId, JobSpec, Layout, LostAfter,
-        MilliCpus, Millis, Request, Retry, UserName,
-    },
     rpc::client::Client,
+};
+use drigs_core::model::{
+    Array, Bytes, GpuRequest, IdempotencyKey, IndexSet, JobId, JobSpec, Layout, LostAfter,
+    MilliCpus, Millis, Request, Retry, UserName,
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
@@ -193,7 +193,7 @@ impl ClientTask {
     /// Calls a random controller and records the request and response.
     async fn call<F>(&mut self, op: Op, send: impl FnOnce(Client) -> F) -> Outcome
     where
-        F: Future<Output = Result<(Answer, Option<drigs::api::Position>), ApiError>>,
+        F: Future<Output = Result<(Answer, Option<drigs_client::api::Position>), ApiError>>,
     {
         let mut controllers = self.target.controllers();
         let (node, address) = controllers.swap_remove(self.rng.random_range(0..controllers.len()));
@@ -210,7 +210,7 @@ pub async fn record_call(
     client: u32,
     node: Node,
     op: Op,
-    response: impl Future<Output = Result<(Answer, Option<drigs::api::Position>), ApiError>>,
+    response: impl Future<Output = Result<(Answer, Option<drigs_client::api::Position>), ApiError>>,
 ) -> Outcome {
     let call = journal.next_call();
     journal.record(HistoryEvent::Invoke { call, client, node, op: op.clone() });
@@ -225,7 +225,7 @@ pub async fn record_call(
     outcome
 }
 
-fn position(at: drigs::api::Position) -> Position {
+fn position(at: drigs_client::api::Position) -> Position {
     Position { index: at.index, term: at.term, node: at.node }
 }
 

@@ -14,7 +14,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use drigs::rpc::{
+use drigs_client::rpc::{
     client::{Client, ClientConfig},
     connector::Connector,
 };

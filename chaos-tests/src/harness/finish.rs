@@ -10,11 +10,11 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use drigs::{
+use drigs_client::{
     api::{Api as _, Consistency, JobFilter, TaskCountsView},
-    raft::offline,
     rpc::client::Client,
 };
+use drigs_controller::raft::offline;
 use rustix::process::Signal;
 
 use super::{
@@ -85,7 +85,7 @@ pub async fn all_jobs(api: &Client) -> anyhow::Result<Vec<JobSeen>> {
         jobs.extend(page.jobs.iter().map(|job| JobSeen {
             job: job.job_id.0,
             name: job.name.clone(),
-            held: job.reason == Some(drigs::model::WaitReason::Held),
+            held: job.reason == Some(drigs_core::model::WaitReason::Held),
             tasks: clients::tasks(&TaskCountsView { ..job.tasks }),
         }));
         match page.next {

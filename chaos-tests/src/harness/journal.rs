@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use drigs::api::ClusterView;
+use drigs_client::api::ClusterView;
 
 use super::stats::Stats;
 use crate::history::{HistoryEvent, Micros, Record};

@@ -5,7 +5,8 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use drigs::{api::TaskCountsView, model::JobId};
+use drigs_client::api::TaskCountsView;
+use drigs_core::model::JobId;
 
 pub struct Progress {
     /// The most recently acknowledged jobs, which all clients read and modify.

@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use drigs::rpc::client::Client;
+use drigs_client::rpc::client::Client;
 
 use super::{journal::Journal, progress::Progress, witness::Behavior};
 use crate::history::Node;

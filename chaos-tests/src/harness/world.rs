@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use drigs::{
+use drigs_client::{
     api::{Api as _, ClusterView, Consistency},
     rpc::client::Client,
 };

@@ -31,7 +31,7 @@ pub fn print_stderr(line: std::fmt::Arguments<'_>) {
 pub fn init(format: LogFormat) {
     let filter = std::env::var("DRIGS_LOG")
         .ok()
-        .and_then(|filter| EnvFilter::try_new(with_crate_targets(&filter)).ok())
+        .and_then(|filter| EnvFilter::try_new(filter).ok())
         .unwrap_or_else(|| EnvFilter::new("info,openraft=error,tonic=warn,h2=warn,hyper=warn"));
     let colours = io::stderr().is_terminal();
     let builder = tracing_subscriber::fmt()
@@ -46,45 +46,6 @@ pub fn init(format: LogFormat) {
         LogFormat::Text => builder.try_init(),
         LogFormat::Json => builder.json().try_init(),
     };
-}
-
-/// Rewrites the paths of the `drigs` crate in a log filter, such as `drigs::worker`, to the crates that hold the code.
-fn with_crate_targets(filter: &str) -> String {
-    const CRATES: [(&str, &[&str]); 5] = [
-        ("cli", &["cli"]),
-        ("client", &["api", "blob", "rpc", "spec", "telemetry"]),
-        ("controller", &["controller", "blocking", "raft", "rest", "store"]),
-        ("core", &["model", "replay", "scheduler", "state"]),
-        ("worker", &["worker", "doctor"]),
-    ];
-    /// The paths that releases had for the worker's modules, and today's.
-    const WORKER_MODULES: [(&str, &str); 14] = [
-        ("attempt_dir", "data::attempt_dir"),
-        ("cgroup", "agent::cgroups"),
-        ("cleanup", "agent"),
-        ("connection", "agent::connection"),
-        ("driver", "agent::driver"),
-        ("gpu::nvml", "system::gpu::nvml"),
-        ("gpu", "agent::gpu"),
-        ("metrics", "agent::metrics"),
-        ("output", "agent"),
-        ("pressure", "agent::pressure"),
-        ("project", "data"),
-        ("staging", "agent::staging"),
-        ("stream", "agent::stream"),
-        ("supervisor", "agent::supervisor"),
-    ];
-    let mut filter = filter.to_owned();
-    for (name, modules) in CRATES {
-        for module in modules {
-            let below = if *module == name { String::new() } else { format!("::{module}") };
-            filter = filter.replace(&format!("drigs::{module}"), &format!("drigs_{name}{below}"));
-        }
-    }
-    for (old, new) in WORKER_MODULES {
-        filter = filter.replace(&format!("drigs_worker::{old}"), &format!("drigs_worker::{new}"));
-    }
-    filter
 }
 
 impl<W: Write> Write for SanitizingWriter<W> {
@@ -124,16 +85,6 @@ mod tests {
         fn flush(&mut self) -> io::Result<()> {
             Ok(())
         }
-    }
-
-    #[test]
-    fn a_filter_can_name_the_modules_of_the_drigs_crate() {
-        assert_eq!(
-            with_crate_targets(
-                "drigs=warn,drigs::worker::staging=debug,drigs::raft=trace,drigs::role=info"
-            ),
-            "drigs=warn,drigs_worker::agent::staging=debug,drigs_controller::raft=trace,drigs::role=info"
-        );
     }
 
     #[test]

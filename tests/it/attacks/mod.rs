@@ -14,11 +14,9 @@ use std::{
     process::{Command, Stdio},
 };
 
-use drigs::{
-    api::{Api as _, Consistency, JobFilter},
-    model::{
-        AttemptId, GpuRequest, GpuUuid, JobId, JobSpec, Request, Role, Service, TaskId, TaskState,
-    },
+use drigs_client::api::{Api as _, Consistency, JobFilter};
+use drigs_core::model::{
+    AttemptId, GpuRequest, GpuUuid, JobId, JobSpec, Request, Role, Service, TaskId, TaskState,
 };
 use futures::{StreamExt as _, future::BoxFuture, stream};
 use serde_json::Value;

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::SocketAddr};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use drigs::model::Role;
+use drigs_core::model::Role;
 use serde_json::Value;
 use tonic::Code;
 

@@ -2,16 +2,16 @@
 
 use std::{collections::BTreeMap, time::Instant};
 
-use drigs::{
+use drigs_client::{
     api::{ApiError, ErrorKind},
-    model::{
-        AttemptId, AttemptReport, Bytes, EndReason, Ending, Epoch, Gpu, GpuHealth, GpuUuid, JobId,
-        MilliCpus, Phase, TaskId, Timestamp, TokenName, WorkerName,
-    },
     rpc::{
         hub_client::{HubClient, Session},
         session::{ControllerMessage, Hello, Report, WorkerMessage},
     },
+};
+use drigs_core::model::{
+    AttemptId, AttemptReport, Bytes, EndReason, Ending, Epoch, Gpu, GpuHealth, GpuUuid, JobId,
+    MilliCpus, Phase, TaskId, Timestamp, TokenName, WorkerName,
 };
 use futures::{StreamExt as _, stream};
 use test_support::wait::TIMEOUT;

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use drigs::model::{
+use drigs_core::model::{
     Backend, Distribution, JobId, JobSpec, Launcher, Layout, LostAfter, Millis, Request, TaskState,
 };
 

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
-use drigs::model::{Distribution, JobSpec, Launcher, LostAfter, TaskState};
+use drigs_core::model::{Distribution, JobSpec, Launcher, LostAfter, TaskState};
 use test_support::wait::try_wait_until;
 
 use super::{distribution, gang};

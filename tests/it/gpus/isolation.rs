@@ -1,9 +1,7 @@
 //! Which GPUs a job sees, and what keeps it off the others.
 
-use drigs::{
-    model::{Bytes, JobSpec, TaskState},
-    worker::cgroup,
-};
+use drigs_core::model::{Bytes, JobSpec, TaskState};
+use drigs_worker::agent::cgroups;
 use serde_json::json;
 
 use super::{Driver, device_probe, gpus, lab_with_gpus, state, with_gpu};
@@ -54,7 +52,7 @@ fn a_worker_setting_restores_uuids() {
 fn a_device_filter_denies_other_gpus_and_indices_start_at_zero() {
     let (lab, uuids) = lab_with_first_gpu_taken(&[]);
     let driver = Driver::for_worker(&lab, "worker-1");
-    let probe = cgroup::probe().device_filter.and_then(|()| device_probe(&driver.dir, &[0, 1, 2]));
+    let probe = cgroups::probe().device_filter.and_then(|()| device_probe(&driver.dir, &[0, 1, 2]));
     let script = match probe {
         Ok(script) => script + PRINT_IDS,
         Err(why) => return test_support::skip(&format!("needs a cgroup device filter: {why}")),

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use drigs::api::{Api as _, Consistency, metrics::MetricsFilter};
-use drigs::model::{AttemptUsage, Bytes, JobId, JobSpec, Layout, Retry, Sample, TaskState};
+use drigs_client::api::{Api as _, Consistency, metrics::MetricsFilter};
+use drigs_core::model::{AttemptUsage, Bytes, JobId, JobSpec, Layout, Retry, Sample, TaskState};
 use serde_json::{Value, json};
 
 use super::{Driver, lab_with_gpus, state, with_gpu};

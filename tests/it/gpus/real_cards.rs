@@ -1,6 +1,6 @@
 //! Cards with the sizes, driver reservations, desktops and leaks of real machines.
 
-use drigs::model::{Bytes, TaskState};
+use drigs_core::model::{Bytes, TaskState};
 use serde_json::json;
 
 use super::{Driver, gpus, lab_with_gpus, sharing, state, wait_for_scheduling, with_gpu};

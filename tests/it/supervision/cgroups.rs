@@ -7,11 +7,12 @@ use std::{
     process::Command,
 };
 
-use drigs::{
-    model::{Bytes, MilliCpus, TaskState},
-    worker::{
-        attempt_dir::{Ended, Held, Launch, Prepared, Tree},
-        cgroup::{self, Group, Groups, Kind, ParentCgroup},
+use drigs_core::model::{Bytes, MilliCpus, TaskState};
+use drigs_worker::{
+    agent::cgroups::{self, Groups},
+    data::attempt_dir::{Ended, Held, Launch, Prepared, Tree},
+    system::{
+        cgroup::{Group, Kind, ParentCgroup},
         process::Process,
     },
 };
@@ -30,7 +31,7 @@ pub struct TestCgroups {
 impl TestCgroups {
     /// Reports a skipped test and returns `None` if no cgroup of this kind can be created.
     pub fn of_kind(kind: Kind, root: &Path) -> Option<TestCgroups> {
-        let places = cgroup::candidate_parents().into_iter().filter(|place| place.kind == kind);
+        let places = cgroups::candidate_parents().into_iter().filter(|place| place.kind == kind);
         let groups = Groups::among(places, root);
         if groups.confine(shell(1, "")).groups.is_empty() {
             test_support::skip(if kind == Kind::Unified {
@@ -46,7 +47,7 @@ impl TestCgroups {
 
 impl Drop for TestCgroups {
     fn drop(&mut self) {
-        cgroup::clear(&self.root);
+        cgroups::clear(&self.root);
     }
 }
 
@@ -141,7 +142,7 @@ async fn a_worker_without_its_control_group_starts_nothing_and_says_why() {
     let Some(cgroups) = TestCgroups::of_kind(Kind::Unified, root.path()) else { return };
     let mut agent = Agent::open(root.path()).await;
     let job = cgroups.groups.confine(shell(1, "true"));
-    cgroup::clear(root.path());
+    cgroups::clear(root.path());
     let Ended::WorkerFailed { message } = agent.run(job).await.ended else {
         panic!("the job must not start")
     };
@@ -192,7 +193,7 @@ async fn a_job_is_limited_to_its_memory_request() {
     let root = TempDir::new().unwrap();
     let fallback = MemoryParent::create();
     let parents =
-        cgroup::candidate_parents().into_iter().chain(fallback.as_ref().map(MemoryParent::cgroup));
+        cgroups::candidate_parents().into_iter().chain(fallback.as_ref().map(MemoryParent::cgroup));
     let cgroups =
         TestCgroups { groups: Groups::among(parents, root.path()), root: root.path().to_owned() };
     if !cgroups.groups.confinement().memory {
@@ -257,12 +258,12 @@ async fn cgroups_of_finished_attempts_are_swept() {
 
 /// Denies GPU 0 and GPU 12 to a job through the cgroup hierarchies that `is_used` selects.
 async fn check_device_filter(version: &str, is_used: fn(&ParentCgroup) -> bool) {
-    if !cgroup::candidate_parents().iter().any(is_used) {
+    if !cgroups::candidate_parents().iter().any(is_used) {
         return test_support::skip(&format!("needs cgroup {version}"));
     }
     let [root, nodes] = [(); 2].map(|()| TempDir::new().unwrap());
     let groups =
-        Groups::among(cgroup::candidate_parents().into_iter().filter(is_used), root.path());
+        Groups::among(cgroups::candidate_parents().into_iter().filter(is_used), root.path());
     let cgroups = TestCgroups { groups, root: root.path().to_owned() };
     let probe = cgroups
         .groups
@@ -302,7 +303,7 @@ async fn cgroup_v2_denies_other_gpus() {
 
 #[test]
 fn a_restarted_agent_restores_the_limits_of_running_jobs() {
-    if !cgroup::probe().confinement.cpus {
+    if !cgroups::probe().confinement.cpus {
         return test_support::skip("needs cgroup limits: no usable cpu controller");
     }
     let mut lab = Lab::start_with(&["--workers", "1"], &[("DRIGS_LIMITS", "true")]);

@@ -9,14 +9,16 @@ use std::{
     time::Duration,
 };
 
-use drigs::{
-    model::{EndReason, Millis},
-    worker::{
+use drigs_core::model::{EndReason, Millis};
+use drigs_worker::{
+    agent::supervisor::{Event, Supervisor},
+    data::{
         attempt_dir::{DataDir, Ended, Exit, Found, FoundState, Launch, StopCause, Tree},
-        clock::{BootTime, boot_id},
         contact::Contact,
+    },
+    system::{
+        clock::{BootTime, boot_id},
         process::Process,
-        supervisor::{Event, Supervisor},
     },
 };
 use rustix::process::Signal;

@@ -6,12 +6,10 @@ use std::{
     process::{Command, Stdio},
 };
 
-use drigs::{
-    model::EndReason,
-    worker::{
-        attempt_dir::{Claim, DataDir, Ended, Found, FoundState, Status, StopCause},
-        clock::boot_id,
-    },
+use drigs_core::model::EndReason;
+use drigs_worker::{
+    data::attempt_dir::{Claim, DataDir, Ended, Found, FoundState, Status, StopCause},
+    system::clock::boot_id,
 };
 use tempfile::TempDir;
 use test_support::wait::wait_until;

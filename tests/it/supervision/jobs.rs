@@ -7,12 +7,12 @@ use std::{
     path::Path,
 };
 
-use drigs::{
-    model::{AttemptId, EndReason, Millis},
-    worker::{
+use drigs_core::model::{AttemptId, EndReason, Millis};
+use drigs_worker::{
+    agent::supervisor::{Error, Event, Supervisor},
+    data::{
         attempt_dir::{DataDir, Ended, Launch, Retention, StopCause, Tree, prune},
-        shim::output,
-        supervisor::{Error, Event, Supervisor},
+        output,
     },
 };
 use tempfile::TempDir;

@@ -13,15 +13,14 @@ mod watchdog;
 
 use std::{collections::BTreeMap, fs, path::Path};
 
-use drigs::{
-    model::{AttemptId, EndReason, JobId, Millis, TaskId},
-    worker::{
+use drigs_core::model::{AttemptId, EndReason, JobId, Millis, TaskId};
+use drigs_worker::{
+    agent::supervisor::{Event, Events, Supervisor},
+    data::{
         attempt_dir::{AttemptDir, DataDir, Exit, Found, Held, Hooks, Intent, Launch},
-        clock::BootTime,
-        process::Process,
-        shim::output,
-        supervisor::{Event, Events, Supervisor},
+        output,
     },
+    system::{clock::BootTime, process::Process},
 };
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::wait::{TIMEOUT, wait_until};

@@ -1,11 +1,9 @@
 //! The checkpoint signal that jobs get before they are stopped.
 
-use drigs::{
-    model::Notice,
-    worker::{
-        attempt_dir::{Ended, StopCause},
-        driver::checkpoints::Checkpoints,
-    },
+use drigs_core::model::Notice;
+use drigs_worker::data::{
+    attempt_dir::{Ended, StopCause},
+    settings::checkpoints::Checkpoints,
 };
 use tempfile::TempDir;
 

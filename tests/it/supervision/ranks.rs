@@ -1,6 +1,6 @@
 //! Several ranks under one shim: failure attribution and grace periods.
 
-use drigs::worker::attempt_dir::{Ended, Rank, Tree};
+use drigs_worker::data::attempt_dir::{Ended, Rank, Tree};
 use tempfile::TempDir;
 
 use super::*;

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use drigs::{
-    model::{AttemptId, EndReason, JobId, TaskId},
-    worker::{
+use drigs_core::model::{AttemptId, EndReason, JobId, TaskId};
+use drigs_worker::{
+    agent::supervisor::Event,
+    data::{
         attempt_dir::{Ended, Exit, Launch},
-        process::Process,
-        shim::output,
-        supervisor::Event,
+        output,
     },
+    system::process::Process,
 };
 use tempfile::TempDir;
 

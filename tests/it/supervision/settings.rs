@@ -6,13 +6,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use drigs::{
-    model::{EndReason, Files, Millis},
-    worker::{
-        account::Account,
+use drigs_core::model::{EndReason, Files, Millis};
+use drigs_worker::{
+    data::{
         attempt_dir::{Ended, Hooks, JobFiles, Launch, StopCause},
-        driver::checkpoints::Checkpoints,
+        settings::checkpoints::Checkpoints,
     },
+    system::account::Account,
 };
 use tempfile::TempDir;
 use test_support::wait::wait_until_async;

@@ -2,10 +2,8 @@
 
 use std::fs;
 
-use drigs::{
-    model::EndReason,
-    worker::{attempt_dir::FoundState, clock::boot_id},
-};
+use drigs_core::model::EndReason;
+use drigs_worker::{data::attempt_dir::FoundState, system::clock::boot_id};
 use rustix::process::Signal;
 use tempfile::TempDir;
 

@@ -2,13 +2,15 @@
 
 use std::{fs, path::PathBuf, time::Duration};
 
-use drigs::{
-    model::{EndReason, Millis},
-    worker::{
+use drigs_core::model::{EndReason, Millis};
+use drigs_worker::{
+    data::{
         attempt_dir::{DataDir, Ended, Launch, StopCause},
+        contact::Contact,
+    },
+    system::{
         cgroup::Kind,
         clock::{BootTime, boot_id},
-        contact::Contact,
         process::{Process, Stat},
     },
 };

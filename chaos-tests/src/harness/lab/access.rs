@@ -10,15 +10,15 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use drigs::{
+use drigs_client::{
     api::{Api as _, ClusterView, Consistency},
-    model::JobId,
     rpc::{
         client::{Client, ClientConfig},
         connector::Connector,
         tls::Tls,
     },
 };
+use drigs_core::model::JobId;
 use test_writes::Cluster;
 use tokio::task::JoinSet;
 

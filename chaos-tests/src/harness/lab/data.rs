@@ -3,10 +3,8 @@
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
 use anyhow::{Context as _, ensure};
-use drigs::{
-    api::{Api as _, Consistency, SecretOwner, SecretValue},
-    model::{Grant, JobId, Millis, Role, TokenChange, TokenHash, TokenName, UserName},
-};
+use drigs_client::api::{Api as _, Consistency, SecretOwner, SecretValue};
+use drigs_core::model::{Grant, JobId, Millis, Role, TokenChange, TokenHash, TokenName, UserName};
 use serde_json::Value;
 use test_writes::{Cluster, LateCopy};
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use drigs::api::Api as _;
+use drigs_client::api::Api as _;
 use serde_json::Value;
 use tokio::runtime::Handle;
 

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use drigs::api::{Api as _, MemberAction};
+use drigs_client::api::{Api as _, MemberAction};
 use rand::RngExt as _;
 
 use super::injection::{Injection, Role};

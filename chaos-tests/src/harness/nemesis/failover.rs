@@ -4,10 +4,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-use drigs::{
-    api::{Api as _, Consistency, TaskView, WorkerView},
-    model::{JobId, TaskState},
-};
+use drigs_client::api::{Api as _, Consistency, TaskView, WorkerView};
+use drigs_core::model::{JobId, TaskState};
 use rand::RngExt as _;
 use rustix::process::Signal;
 use tokio::{task::block_in_place, time::sleep};

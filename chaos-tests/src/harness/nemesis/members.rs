@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use drigs::api::{Api as _, MemberAction};
+use drigs_client::api::{Api as _, MemberAction};
 use serde::Deserialize;
 
 use super::injection::{Injection, Role};

@@ -6,14 +6,12 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use drigs::{
-    api::{
-        Api as _, ApiError, Consistency, JobAction, Position, SubmitRequest, TargetRef, TaskView,
-    },
-    model::{
-        Array, Bytes, GpuRequest, IdempotencyKey, IndexSet, JobId, JobSpec, LostAfter, MilliCpus,
-        Millis, Request, Stop, TaskState, UserName,
-    },
+use drigs_client::api::{
+    Api as _, ApiError, Consistency, JobAction, Position, SubmitRequest, TargetRef, TaskView,
+};
+use drigs_core::model::{
+    Array, Bytes, GpuRequest, IdempotencyKey, IndexSet, JobId, JobSpec, LostAfter, MilliCpus,
+    Millis, Request, Stop, TaskState, UserName,
 };
 use serde::Deserialize;
 

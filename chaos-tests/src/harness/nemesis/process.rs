@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use drigs::{api::TaskView, model::TaskState};
+use drigs_client::api::TaskView;
+use drigs_core::model::TaskState;
 use rand::RngExt as _;
 use rustix::process::Signal;
 

@@ -3,10 +3,8 @@
 use std::{fs, path::Path, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use drigs::{
-    api::TaskView,
-    model::{JobId, Millis, TaskState},
-};
+use drigs_client::api::TaskView;
+use drigs_core::model::{JobId, Millis, TaskState};
 use rand::RngExt as _;
 use rustix::process::Signal;
 

@@ -73,15 +73,6 @@ impl Sweep {
         });
         longest.into_map()
     }
-
-    /// Returns the name of a sweep parameter whose `{NAME}` placeholder will not be replaced, so that the user can be warned.
-    /// [`Sweep::command`] skips placeholders in arguments that may be scripts, as after `sh -c`, because the inserted value would
-    /// run as code.
-    pub fn ignored_placeholder(&self, command: &[String]) -> Option<&str> {
-        let parts = command.iter().filter(|word| is_program_text(word)).flat_map(|it| parts(it));
-        let names = parts.filter_map(|(_, placeholder)| self.0.get_key_value(placeholder?.0));
-        names.map(|(name, _)| name.as_str()).min()
-    }
 }
 
 /// Whether a command argument may be a script, such as the text after `sh -c`. Any argument with whitespace counts. Sweep
@@ -166,7 +157,5 @@ mod tests {
             sweep.command(&command, 0),
             ["--a={b} $(id)", "{1e-3}", "{c}", "${b}", "echo {b}", "{"]
         );
-        assert_eq!(sweep.ignored_placeholder(&command), Some("b"));
-        assert_eq!(sweep.ignored_placeholder(&texts(&["echo ${b}", "{a}"])), None);
     }
 }

@@ -76,10 +76,6 @@ pub struct Limits {
     pub stall: Option<Millis>,
 }
 
-impl Limits {
-    pub const DEFAULT_LOG: Bytes = Bytes::from_mib(64);
-}
-
 pub(super) fn path_text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }

@@ -254,7 +254,7 @@ pub mod testing {
                 stop_signal: 15,
                 grace: Millis::from_secs(30),
                 lost_grace: Millis::from_secs(5),
-                log: Limits::DEFAULT_LOG,
+                log: Bytes::from_mib(64),
                 stall: None,
             },
             checkpoints: None,

@@ -66,19 +66,6 @@ impl RunFailure {
     }
 }
 
-/// An error of Docker itself, in the form that DRIGS 0.2 exposed. Kept for API compatibility; use [`RunFailure`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Complaint {
-    pub message: String,
-    pub is_daemons: bool,
-}
-
-/// Returns the last error of the Docker client in a job's output. Kept for compatibility with the API of DRIGS 0.2.
-pub fn complaint(output: &str) -> Option<Complaint> {
-    let RunFailure { cause, message } = RunFailure::find(output)?;
-    Some(Complaint { message, is_daemons: cause != Cause::Rejected })
-}
-
 #[cfg(test)]
 mod tests {
     use super::{

@@ -6,4 +6,4 @@ mod failure;
 
 pub use self::container::{Contained, REFUSED};
 pub(crate) use self::exec::{ExecProcesses, stdio_flags};
-pub use self::failure::{Cause, Complaint, RunFailure, complaint};
+pub use self::failure::{Cause, RunFailure};

@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, fs, slice, thread, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use drigs::api::Api as _;
+use drigs_client::api::Api as _;
 use serde_json::Value;
 
 use super::{Injection, firewall};

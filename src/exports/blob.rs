@@ -1,1 +1,0 @@
-//! The released paths below `drigs::blob`.
