@@ -221,8 +221,7 @@ pub fn server(args: ServerArgs) -> ExitCode {
 fn runs_jobs_as_admin(run_as: &RunAs) -> bool {
     match run_as {
         RunAs::Agent => true,
-        RunAs::SameName => false,
-        RunAs::User(_) if run_as.is_per_user() => false,
+        RunAs::SameName | RunAs::PerUser => false,
         RunAs::User(name) => !matches!(Account::find(name), Ok(Some(account)) if account.uid != 0),
     }
 }

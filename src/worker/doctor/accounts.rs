@@ -121,7 +121,7 @@ fn job_accounts(run_as: &RunAs, files: &BTreeSet<PathBuf>) -> anyhow::Result<Vec
     let mut accounts = vec![Account { name, uid: id, gid: id, groups, home, shell }];
     for name in local.chain(owners).into_set() {
         let Some(account) = Account::find(&name)? else { continue };
-        let is_used = if run_as.is_per_user() {
+        let is_used = if *run_as == RunAs::PerUser {
             private_account::IDS.contains(&account.uid)
                 || private_account::has_regular_account(&name)?
         } else {

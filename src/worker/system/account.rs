@@ -30,8 +30,9 @@ pub enum RunAs {
     Agent,
     /// Each job runs as the local user with the submitter's name.
     SameName,
-    /// All jobs run as the named user. The name `per-user` instead selects [that mode](RunAs::is_per_user), because a new variant
-    /// would break programs that match this released enum.
+    /// Each job runs as its submitter's regular account, or else as a private account that the worker creates.
+    PerUser,
+    /// All jobs run as the named user.
     User(String),
 }
 
@@ -64,7 +65,6 @@ pub struct Accounts {
     homes: Homes,
 }
 
-const PER_USER: &str = "per-user";
 const CACHE_TTL: Duration = Duration::from_secs(60);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -79,6 +79,7 @@ impl RunAs {
             None if is_root => RunAs::SameName,
             None | Some("agent") => RunAs::Agent,
             Some("same-name") => RunAs::SameName,
+            Some("per-user") => RunAs::PerUser,
             Some(name) => RunAs::User(name.to_owned()),
         };
         if let Some(name) = run_as.shared_account() {
@@ -96,16 +97,11 @@ impl RunAs {
         Ok(run_as)
     }
 
-    /// Whether each job runs as its submitter's regular account, or else as a private account that the worker creates.
-    pub fn is_per_user(&self) -> bool {
-        matches!(self, RunAs::User(name) if name == PER_USER)
-    }
-
     /// Returns the name of the account that all jobs switch to, if there is one.
     pub(crate) fn shared_account(&self) -> Option<&str> {
         match self {
-            RunAs::User(name) if !self.is_per_user() => Some(name),
-            RunAs::User(_) | RunAs::Agent | RunAs::SameName => None,
+            RunAs::User(name) => Some(name),
+            RunAs::Agent | RunAs::SameName | RunAs::PerUser => None,
         }
     }
 }
@@ -208,7 +204,7 @@ impl Accounts {
 }
 
 fn look_up(worker: &WorkerName, run_as: &RunAs, mut name: String) -> Result<Account, Refusal> {
-    if run_as.is_per_user()
+    if *run_as == RunAs::PerUser
         && !private_account::has_regular_account(&name).map_err(lookup_failed)?
     {
         name = private_account::ensure(&name).map_err(|error| {

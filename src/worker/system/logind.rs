@@ -35,9 +35,8 @@ pub fn applies_to(uid: u32) -> bool {
 /// Logs a warning if logind would delete the shared memory of this worker's jobs. Blocks while logind is asked.
 pub fn warn_about_remove_ipc(run_as: &RunAs) {
     let applies = match run_as {
-        RunAs::SameName => true,
+        RunAs::SameName | RunAs::PerUser => true,
         RunAs::Agent => applies_to(rustix::process::geteuid().as_raw()),
-        RunAs::User(_) if run_as.is_per_user() => true,
         RunAs::User(name) => matches!(Account::find(name), Ok(Some(user)) if applies_to(user.uid)),
     };
     if applies && removes_ipc().unwrap_or(false) {

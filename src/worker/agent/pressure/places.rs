@@ -31,7 +31,7 @@ pub struct Place {
 pub fn watched(data: &DataDir, run_as: &RunAs) -> Vec<Place> {
     let homes = match run_as {
         RunAs::Agent => Vec::from_iter(env::home_dir()),
-        RunAs::SameName | RunAs::User(_) => HOMES.map(PathBuf::from).into(),
+        RunAs::SameName | RunAs::PerUser | RunAs::User(_) => HOMES.map(PathBuf::from).into(),
     };
     let (mounts, mut seen) = (Mounts::read(), BTreeSet::new());
     let all = [data.root().to_owned(), env::temp_dir(), "/tmp".into()].map(|it| (it, false));

@@ -54,7 +54,7 @@ use crate::data::datasets;
 use crate::data::secrets::SecretEnv;
 use crate::system::clock::{BootTime, wall_clock};
 use crate::system::gpu::GpuSnapshot;
-use crate::system::{logind, machine};
+use crate::system::{account::RunAs, logind, machine};
 use drigs_client::{
     rpc::session::{Report, Welcome},
     spawn_blocking,
@@ -120,7 +120,8 @@ impl Runner {
         spawn_blocking(move || logind::warn_about_remove_ipc(&run_as)).await?;
         let mut transfers = Transfers::new(config, dir.clone());
         transfers.serve_package_lists().context("cannot listen in the data directory")?;
-        let (chunks, has_private_accounts) = (transfers.cache.clone(), config.run_as.is_per_user());
+        let (chunks, has_private_accounts) =
+            (transfers.cache.clone(), config.run_as == RunAs::PerUser);
         let pressure = Pressure::start(config.clone(), dir.clone())?;
         let removals = Removals::start(UserData { dir: dir.clone(), chunks, has_private_accounts });
         let mut runner = Runner {

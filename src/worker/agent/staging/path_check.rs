@@ -33,7 +33,7 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 pub fn answer(config: &Config, query: PathQuery, leader: mpsc::Sender<WorkerMessage>) {
     let mut accounts = Accounts::new(config.name.clone(), config.run_as.clone());
     let data = DataDir::at(&config.data_dir);
-    let uses_names = config.run_as == RunAs::SameName || config.run_as.is_per_user();
+    let uses_names = matches!(config.run_as, RunAs::SameName | RunAs::PerUser);
     drigs_client::spawn(timeout(2 * TIMEOUT, async move {
         let PathQuery { id, user, paths, directory_id } = query;
         let expected: Option<DirectoryId> =
