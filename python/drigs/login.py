@@ -87,7 +87,7 @@ class SavedUrls:
         self._due = time.monotonic() + REFRESH_INTERVAL
         env = {name: it for name, it in os.environ.items() if not name.startswith("DRIGS_") or name in ("DRIGS_CONFIG", "DRIGS_PROXY")}
         try:
-            command = [program.find(), "--stale", "--deadline", "3s", "queues"]
+            command = [program.find(), "--stale", "--deadline", "3s", "queue", "list"]
             subprocess.run(command, env=env, stdin=subprocess.DEVNULL, capture_output=True, timeout=REFRESH_TIMEOUT)
         except (OSError, subprocess.TimeoutExpired) as error:
             warnings.warn(f"cannot check for new controllers: {error}", stacklevel=1)

@@ -81,7 +81,7 @@ fn is_role(args: &[OsString], has_join_env: bool) -> bool {
 }
 
 fn is_agent(args: &[&str], has_join_env: bool) -> bool {
-    let is_verb = |arg: &&str| ["drain", "maintain", "resume", "forget", "remove"].contains(arg);
+    let is_verb = |arg: &&str| ["drain", "maintain", "resume"].contains(arg);
     let is_join = |arg: &&str| *arg == "--join" || arg.starts_with("--join=");
     let Some(first) = args.first() else { return true };
     match *first {
@@ -117,9 +117,9 @@ mod tests {
         check("drigs worker stop-all", false, true);
         check("drigs worker sweep --dry-run", false, true);
         check("drigs worker drain gpu-box-1", true, false);
-        check("drigs worker --stale forget w3", true, false);
+        check("drigs worker --stale delete w3", true, false);
         check("drigs worker -o json resume w3", false, false);
-        check("drigs worker -o json remove w3", true, false);
+        check("drigs worker -o json delete w3", true, false);
         check("drigs worker -o json list", true, false);
         check("drigs worker --name list", true, true);
         check("drigs controller list", false, false);

@@ -135,12 +135,6 @@ enum Command {
     /// List, create, change or delete queues
     #[command(subcommand)]
     Queue(queues::Action),
-    /// List queues
-    #[command(hide = true)]
-    Queues(Watch),
-    /// Create, update or delete a queue
-    #[command(hide = true)]
-    QueueSet(queues::QueueSetArgs),
     /// Show or set the scheduling policy
     Policy(rules::PolicyArgs),
     /// Show or set user quotas
@@ -151,12 +145,6 @@ enum Command {
     /// List, create or delete reservations of workers
     #[command(subcommand)]
     Reservation(rules::ReservationAction),
-    /// Create or cancel a reservation of workers
-    #[command(hide = true)]
-    Reserve(rules::ReserveArgs),
-    /// List reservations
-    #[command(hide = true)]
-    Reservations,
     /// List, create or delete users
     #[command(subcommand)]
     User(user::Action),
@@ -450,14 +438,10 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
         Command::Worker(args) => workers::act(args, session).await,
         Command::Gpus(args) => gpus::run(args, session).await,
         Command::Queue(action) => queues::run(action, session).await,
-        Command::Queues(args) => queues::list(args, session).await,
-        Command::QueueSet(args) => queues::set(args, session).await,
         Command::Policy(args) => rules::policy(args, session).await,
         Command::Quota(args) => rules::quota(args, session).await,
         Command::Share(args) => share::run(args, session).await,
         Command::Reservation(action) => rules::reservation(action, session).await,
-        Command::Reserve(args) => rules::reserve(args, session).await,
-        Command::Reservations => rules::reservations(session).await,
         Command::User(args) => user::run(args, session).await,
         Command::Whoami => whoami::run(session).await,
         Command::Dashboard(args) => dashboard::run(args, session).await,

@@ -36,7 +36,8 @@ impl Login {
 
     /// Makes a call with the login, which thereby learns the current machines. Returns whether it works.
     pub async fn refresh(&self, layout: &Layout) -> bool {
-        self.exists().await && self.run(&mut cluster::drigs(layout, ["queues"])).await.is_ok()
+        self.exists().await
+            && self.run(&mut cluster::drigs(layout, ["queue", "list"])).await.is_ok()
     }
 
     /// Logs the person in as an admin, unless their login works. One from before a rebuild also works if that is undone.
@@ -51,14 +52,16 @@ impl Login {
         }
         let name =
             self.person.as_ref().map_or_else(|| current_user().to_string(), |it| it.name.clone());
-        let line = output(&mut cluster.drigs(["user", "add", &name, "--role=admin"])).await?;
+        let line = output(&mut cluster.drigs(["user", "create", &name, "--role=admin"])).await?;
         self.run(cluster::drigs(layout, ["login"]).env("DRIGS_LOGIN", line.trim())).await?;
         note(format!("logged in {name} as an admin; `drigs user create NAME` invites others"));
         Ok(())
     }
 
     async fn is_for(&self, layout: &Layout, cluster: &Cluster) -> bool {
-        self.run(&mut cluster::drigs(layout, ["queues", "-H", &cluster.members])).await.is_ok()
+        self.run(&mut cluster::drigs(layout, ["queue", "list", "-H", &cluster.members]))
+            .await
+            .is_ok()
     }
 
     /// Root may be unable to see into a home directory on NFS.

@@ -69,7 +69,7 @@ class LargeCluster(unittest.TestCase):
 
     def submit_load(self) -> None:
         """Allocates 232 GPUs to 36 tasks. Leaves 35 tasks of two jobs queued, and 3 tasks of one job held."""
-        self.lab.drigs("queue-set", "night")
+        self.lab.drigs("queue", "set", "night")
         sleep = ("--lost-after", "1h", "--", "sleep", "3600")
         self.lab.drigs("submit", "-J", "pretrain", "-G", "8", "-a", "0-27", *sleep)
         self.wait_for_tasks(running=28)

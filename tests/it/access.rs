@@ -189,7 +189,7 @@ fn each_role_allows_exactly_its_calls() {
 
     "#]].assert_eq(&outcome_for("--user ann --role admin --name ann-rules"));
 
-    lab.run_ok(&["queue-set", "lab", "--users", "ann"]);
+    lab.run_ok(&["queue", "set", "lab", "--users", "ann"]);
     let submitted = |flags: &str| {
         let request = SubmitRequest {
             spec: JobSpec { queue: QueueName::from("lab"), held: true, ..shell("theirs", "true") },
@@ -248,7 +248,7 @@ fn every_call_is_denied_without_a_valid_token() {
 
     let ann = client(&lab, &good);
     assert!(lab.wait(ann.cluster()).is_ok());
-    lab.run_ok(&["token", "revoke", "ann"]);
+    lab.run_ok(&["token", "delete", "ann"]);
     assert_eq!(refused(&ann), ApiError::new(ErrorKind::Denied, wrong));
     assert_eq!(lab.job(fixture.others).job.user.as_str(), "bob", "the cluster still serves");
 }
@@ -384,7 +384,7 @@ fn a_worker_token_is_valid_only_for_its_own_worker() {
     assert!(answers.starts_with("may: \n"), "{answers}");
     assert!(answers.contains(&format!("token `{name}` is a worker token")), "{answers}");
 
-    lab.run_ok(&["token", "revoke", name.as_str()]);
+    lab.run_ok(&["token", "delete", name.as_str()]);
     while lab.wait(session.inbound.next()).is_some() {}
     assert_eq!(reply(&own[0], 0), Err(denied(wrong)));
 }
@@ -412,7 +412,7 @@ fn a_joined_worker_no_longer_needs_its_join_token() {
     let mode = fs::metadata(dir.join("token")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 
-    lab.run_ok(&["token", "revoke", "rack"]);
+    lab.run_ok(&["token", "delete", "rack"]);
     lab.kill("joined");
     lab.restart("joined");
     let labels = || BTreeMap::from([(String::from("place"), String::from("rack"))]);
@@ -421,6 +421,6 @@ fn a_joined_worker_no_longer_needs_its_join_token() {
 
     let tokens = lab.wait(lab.client.tokens(LINEARIZABLE)).unwrap();
     let [own] = &tokens[..] else { panic!("{tokens:?}") };
-    lab.run_ok(&["token", "revoke", own.name.as_str()]);
+    lab.run_ok(&["token", "delete", own.name.as_str()]);
     wait_until("the worker is unreachable", || has_status(&lab, "SILENT"));
 }

@@ -279,7 +279,7 @@ fn json_and_yaml_output_have_the_same_keys() {
         (&["explain", &job], &["target", "state", "reason", "ended", "lines", "ahead"]),
         (&["workers"], &["worker_id", "name", "status", "cpus", "cpus_used", "gpus", "labels"]),
         (&["gpus"], &["worker", "device_id", "uuid", "model_name", "held_by"]),
-        (&["queues"], &["name"]),
+        (&["queue", "list"], &["name"]),
         (&["status"], &["cluster_id", "leader", "workers", "workers_ready", "tasks"]),
         (&["cluster", "status"], &["cluster_id", "leader", "term", "members"]),
         (&["wait", &job], &["job_id", "status"]),
@@ -381,7 +381,7 @@ fn workers_can_be_drained_resumed_and_forgotten() {
     signal(agent.id(), "TERM");
     agent.wait().expect("a child process");
     wait_until("the worker is no longer ready", || status("extra") != Some("READY".into()));
-    user.stdout(&["worker", "forget", "extra", "--yes"]);
+    user.stdout(&["worker", "delete", "extra", "--yes"]);
     assert_eq!(status("extra"), None);
 }
 
@@ -408,9 +408,11 @@ fn help_completions_and_the_lab() {
     let verbs = "submit jobs inspect explain logs wait cancel hold release requeue update workers worker gpus queue \
         reservation status cluster completions lab server controller";
     let deeper =
-        ["worker drain", "worker resume", "worker forget", "cluster add", "cluster remove"];
+        ["worker drain", "worker resume", "worker delete", "cluster add", "cluster remove"];
     let more = ["cluster status", "cluster transfer-leader", "lab stop", "lab start", "lab status"];
-    for verb in verbs.split_whitespace().chain(deeper).chain(more).chain(["queues", "queue-set"]) {
+    for verb in
+        verbs.split_whitespace().chain(deeper).chain(more).chain(["queue list", "queue set"])
+    {
         let words: Vec<&str> = verb.split(' ').chain(["--help"]).collect();
         let help = user.stdout(&words);
         assert!(help.contains("Usage:") && help.contains("--"), "{verb}:\n{help}");

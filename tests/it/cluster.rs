@@ -100,7 +100,7 @@ fn jobs_of_a_lost_worker_move_only_after_lost_after() {
     assert_eq!(lab.task(moves, 0).worker_names, ["worker-2"]);
     assert_eq!(lab.task(moves, 0).attempt, 2);
 
-    assert_eq!(lines(&kept_file).len(), 1, "the `keep` job waits for `worker forget`");
+    assert_eq!(lines(&kept_file).len(), 1, "the `keep` job waits for `worker delete`");
     lab.wait(lab.client.act_on_worker(String::from("worker-1"), WorkerAction::Forget)).unwrap();
     wait_until("the `keep` job restarts", || lines(&kept_file).len() == 2);
     assert_eq!(lines(&file).len(), 2, "no job runs a third time");

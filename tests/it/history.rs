@@ -87,7 +87,7 @@ fn events_audit_records_and_cursors_survive_killing_all_controllers() {
     wait_for_history(&lab, 0);
     let start = read(&lab, None, 1).next;
     let job = submit_held(&lab, "first");
-    lab.run_ok(&["queue-set", "night"]);
+    lab.run_ok(&["queue", "set", "night"]);
     lab.run_ok(&["cancel", &job.to_string()]);
     submit_held(&lab, "last");
     let before = lines(&read(&lab, None, 100));

@@ -183,7 +183,8 @@ fn the_command_line_reads_utf16_and_prints_unambiguous_values() {
     lab.run_ok(&["submit", "--begin", &start, "--", "true"]);
     lab.wait_for_feature_level();
     lab.run_ok(&[
-        "reserve",
+        "reservation",
+        "create",
         "demo",
         "--workers",
         "worker-1",
@@ -194,7 +195,7 @@ fn the_command_line_reads_utf16_and_prints_unambiguous_values() {
         "--for",
         "2h",
     ]);
-    for shown in [lab.run_ok(&["inspect", "2"]), lab.run_ok(&["reservations"])] {
+    for shown in [lab.run_ok(&["inspect", "2"]), lab.run_ok(&["reservation", "list"])] {
         assert!(shown.contains(&start), "{shown}");
     }
 

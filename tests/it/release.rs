@@ -28,7 +28,7 @@ const RELEASES: &[Release] = &[
     Release {
         commit: "3716d08",
         check_controller_data: |cluster| {
-            assert!(cluster.run("reservations").contains("demo"));
+            assert!(cluster.run("reservation list").contains("demo"));
             cluster.run("release 4 6 7");
             (4..=7).for_each(|job| cluster.wait_for_status(job, "COMPLETED"));
             assert_eq!(cluster.run("logs 4"), "7\n");
@@ -258,7 +258,7 @@ impl Installation {
             }
         }
         wait_until("gpu1 is forgotten", || {
-            self.try_run("worker forget gpu1 --yes").status.success()
+            self.try_run("worker delete gpu1 --yes").status.success()
         });
         self.start_worker("gpu2");
         (release.check_controller_data)(&self);

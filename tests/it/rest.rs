@@ -511,7 +511,7 @@ fn revoking_a_token_closes_its_streams() {
     let mut output = lab.wait(client.logs(follow)).expect("the viewer may read logs");
     assert!(lab.wait(output.next()).is_some_and(|chunk| chunk.is_ok()));
 
-    lab.run_ok(&["token", "revoke", "ann"]);
+    lab.run_ok(&["token", "delete", "ann"]);
     let why = "the token `ann` was revoked: ask an admin for another";
     for listener in &mut listeners {
         listener

@@ -80,56 +80,6 @@ fn no_file_is_unfinished() {
     report(&violations);
 }
 
-/// The renamed commands are those in the table of the page that `LIST` names. Only that page and the changelog may have them.
-#[test]
-fn no_message_or_page_advises_an_older_command_name() {
-    const LIST: &str = "docs/administration/upgrades.md";
-    let roots = [
-        "README.md",
-        "docs",
-        "deploy",
-        "examples",
-        "proto",
-        "python/drigs",
-        "python/README.md",
-        "src",
-    ];
-    let endings = ["rs", "md", "js", "html", "py", "proto", "yml", "env", "service"];
-    let files = Vec::from_iter(roots.iter().flat_map(|it| files(it, &endings)));
-    let list = &files.iter().find(|it| it.path == LIST).expect("the page exists").text;
-    let table = list.split_once("| command | older name |\n|---|---|\n").expect("a table").1;
-    let cells = table.lines().map_while(|row| row.split('|').nth(2));
-    let older = Vec::from_iter(cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)));
-    let advises = |text: &str| older.iter().any(|name| names_command(text, name));
-    for text in ["run `drigs queues`", "`queue-set a`", "`drigs worker drain|forget NAME`"] {
-        assert!(advises(text), "{text}");
-    }
-
-    let mut violations = Vec::new();
-    for file in files.iter().filter(|it| it.path != LIST && !it.path.contains("tests")) {
-        for (line, text) in (1..).zip(file.without_tests().lines()) {
-            if advises(text) {
-                violations.push(format!("{}:{line}: see {LIST}#older-names: {text}", file.path));
-            }
-        }
-    }
-    report(&violations);
-}
-
-/// Returns whether `text` has `command` after `drigs` or a backquote, also as an alternative in `worker drain|resume`.
-///
-/// A plain word such as `reservations` counts only after `drigs`, because it can also be a JSON key.
-fn names_command(text: &str, command: &str) -> bool {
-    let (noun, verb) = command.split_at(command.rfind(' ').map_or(0, |at| at + 1));
-    let prefixes = ["drigs "].into_iter().chain(command.contains([' ', '-']).then_some("`"));
-    let mut rests = prefixes.flat_map(|prefix| text.split(prefix).skip(1));
-    rests.any(|rest| {
-        let is_end = |c: char| !c.is_alphanumeric() && !"-_|".contains(c);
-        let verbs = rest.strip_prefix(noun).and_then(|it| it.split(is_end).next());
-        verbs.is_some_and(|verbs| verbs.split('|').any(|it| it == verb))
-    })
-}
-
 fn report(violations: &[String]) {
     assert!(violations.is_empty(), "\n{}", violations.join("\n"));
 }

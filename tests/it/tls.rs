@@ -9,7 +9,7 @@ use crate::lab::{DRIGS, Lab, shell, text, wait_until};
 /// Creates certificates in `dir` and returns the environment variables that select them.
 pub fn certificates(dir: &Path) -> Vec<(&'static str, String)> {
     let made = Command::new(DRIGS)
-        .args(["cluster", "init", "--hosts", "here", "--dir"])
+        .args(["cluster", "certificates", "--hosts", "here", "--dir"])
         .arg(dir)
         .output()
         .expect("drigs starts");

@@ -102,28 +102,28 @@ fn queues_and_updates_shorten_time_limits() {
     lab.wait_for_state(unlimited, TaskState::Running);
     run(&lab, &format!("update 1 --time {}ms", run_time(&lab, unlimited).0 + 8000));
 
-    run(&lab, "queue-set short --max-time 2s --max-priority 5");
+    run(&lab, "queue set short --max-time 2s --max-priority 5");
     // Released clients send no limits.
     lab.wait(lab.client.put_queue("short".into(), Queue::default())).unwrap();
     refuse(&lab, "submit -p short -t 3s -- true", "allows time limits of at most 2s");
     refuse(&lab, "submit -p short --priority 6 -- true", "allows priorities of at most 5");
-    refuse(&lab, "queue-set short --default-time 1m", "exceeds the queue's maximum time limit");
+    refuse(&lab, "queue set short --default-time 1m", "exceeds the queue's maximum time limit");
     let bounded = submit(&lab, "-p short --hold", &["sleep", "600"]);
     refuse(&lab, "update 2 --time none", "allows time limits of at most 2s");
-    refuse(&lab, "queue-set short --delete", "has unfinished jobs, such as job 2");
+    refuse(&lab, "queue delete short", "has unfinished jobs, such as job 2");
     run(&lab, "release 2");
     wait_for_timeout(&lab, bounded);
     wait_for_timeout(&lab, unlimited);
 
-    run(&lab, "queue-set short --delete");
-    assert!(!run(&lab, "queues").contains("short"));
+    run(&lab, "queue delete short");
+    assert!(!run(&lab, "queue list").contains("short"));
     refuse(&lab, "requeue 2", "queue `short` of job 2 was deleted");
 }
 
 #[test]
 fn a_waiting_job_can_be_corrected() {
     let lab = Lab::start(&["--workers", "3"]);
-    run(&lab, "queue-set night --workers worker-[2-3]");
+    run(&lab, "queue set night --workers worker-[2-3]");
     submit(&lab, "--hold", &["true"]);
     lab.wait_for_state(submit(&lab, "", &["true"]), TaskState::Completed);
     let job = submit(&lab, "-G 2 -d afterok:1 -x worker-2", &["true"]);
@@ -192,12 +192,12 @@ fn an_older_cluster_refuses_new_settings() {
     let lab = Lab::start_with(SMALL_LAB, &[("DRIGS_MAX_FEATURE_LEVEL", "9")]);
     submit(&lab, "--hold", &["true"]);
     run(&lab, "update 1 --priority 3");
-    run(&lab, "queue-set night --weight 2");
+    run(&lab, "queue set night --weight 2");
     for line in [
         "update 1 --time 1h",
         "requeue 1 --state failed",
-        "queue-set night --max-time 1h",
-        "queue-set night --delete",
+        "queue set night --max-time 1h",
+        "queue delete night",
         "submit -d singleton -- true",
         "submit --exclude worker-1 -- true",
         "submit --sweep a=1 -- true",

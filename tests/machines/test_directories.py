@@ -64,7 +64,7 @@ class Directories(MachinesTest):
         b.power_on()
         mount = f"mount --bind {self.shared} ~pat/p"
         b.shell(mount)
-        login = a.json("user", "add", "pat")["login"].split()[-1]
+        login = a.json("user", "create", "pat")["login"].split()[-1]
         b.drigs("login", login)
         b.wait_for_state(b.submit("-l", "worker=b", "--", "true"), "COMPLETED")
         job = int(self.sh("cd p; drigs submit --parsable --hold -- sh train.sh", b).stdout)

@@ -13,7 +13,7 @@ class Health(MachinesTest):
     def test_firewalls_are_noticed_and_new_addresses_need_no_quorum(self):
         a, b, c = machines = self.lab("abc", "--replace-after=1h", *SLOW_ELECTIONS)
         laptop = self.network.add("laptop")
-        laptop.run("sh", "-c", a.drigs("user", "add", "ann", "--role=admin").stdout)
+        laptop.run("sh", "-c", a.drigs("user", "create", "ann", "--role=admin").stdout)
         a.wait_for_status(SURVIVES)
         job = a.store_data()
 

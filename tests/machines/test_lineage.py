@@ -38,8 +38,8 @@ class Lineage(MachinesTest):
         self.assertEqual(a.json("cluster", "status")["cluster_id"], first)
         self.assertEqual((a.state(running), a.json("inspect", f"{running}.0")["attempt"]), ("RUNNING", 1))
         a.check_data(job)
-        self.assertIn(f"has given way to cluster {first}", b.drigs("queues").stderr)
-        self.assertEqual(b.drigs("queues").stderr, "")
+        self.assertIn(f"has given way to cluster {first}", b.drigs("queue", "list").stderr)
+        self.assertEqual(b.drigs("queue", "list").stderr, "")
 
         (listed,) = a.json("cluster", "set-aside", "list")
         self.assertEqual((listed["machine"], listed["note"]), ("b", cause))

@@ -80,7 +80,7 @@ class ReleaseTests:
         a.shell("ip addr add 10.77.9.1/32 dev lo")
         self.unpack(a, "daily-backup.tar.gz", "/var/tmp")
         a.start("init", "--restore=/var/tmp/daily", "--address=10.77.9.1")
-        wait_for("the lost worker to be forgotten", lambda: a.drigs("worker", "forget", "gpu1", "--yes", check=False).returncode == 0)
+        wait_for("the lost worker to be forgotten", lambda: a.drigs("worker", "delete", "gpu1", "--yes", check=False).returncode == 0)
         self.check_jobs(a)
         a.run("mkdir", ANN["HOME"])
         a.drigs("login", (a.disk / "tmp/ann-login").read_text().strip(), env=ANN)

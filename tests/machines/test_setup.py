@@ -79,7 +79,7 @@ class Setup(MachinesTest):
         self.assertIn("omit sudo", a.error("status", root=True))
         self.assertIn("`drigs user create NAME`", b.error("login", once))
         self.refused(b, "truncated", "join", self.line[:-9])
-        self.refused(b, "is for `drigs login`", "join", a.drigs("user", "add", "ann").stdout.split()[-1])
+        self.refused(b, "is for `drigs login`", "join", a.drigs("user", "create", "ann").stdout.split()[-1])
         self.refused(b, "only for workers", "join", once, "--controller")
         self.refused(b, "already has a machine named a", "join", once, "--name=a")
         self.refused(b, "not a valid name", "join", once, "--name=a b")

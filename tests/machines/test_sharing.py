@@ -94,7 +94,7 @@ class Sharing(MachinesTest):
 
     def test_the_next_person_with_a_name_gets_nothing(self):
         a, ann, bob = self.a, self.ann, self.bob
-        self.assertIn("existing account `pat` on a", a.drigs("user", "add", "pat").stderr)
+        self.assertIn("existing account `pat` on a", a.drigs("user", "create", "pat").stderr)
         for client, word in ((ann, "plum-pie"), (bob, "pear-pie")):
             client.run("sh", "-ec", f"echo {word} | tee code >data; drigs dataset create study data; echo hidden | drigs secret set KEY")
             client.drigs("dataset", "create", "web", "--shared", "--command", f"echo {word} >page")
@@ -109,7 +109,7 @@ class Sharing(MachinesTest):
             return a.shell(f"grep -rlD skip {word} {DIR}/worker /var/lib/drigs-users /tmp || true")
 
         self.assertTrue(files_with("plum-pie"))
-        a.drigs("user", "remove", "ann", "--yes")
+        a.drigs("user", "delete", "ann", "--yes")
         ann = a.add_user("ann")
         shell(ann, "echo new >~/kept")
         self.assertEqual(files_with("plum-pie"), "")

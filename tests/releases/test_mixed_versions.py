@@ -172,9 +172,9 @@ class ControllerWithDatasets(DatasetCluster, ControllerWithStreams):
         self.check_results(self.cluster.json("rerun", job)["job_id"])
 
     def test_status_and_users_work(self):
-        self.cluster.drigs("user", "add", "ann")
+        self.cluster.drigs("user", "create", "ann")
         self.assertIn("ann", self.cluster.drigs("user", "list").stdout)
-        self.cluster.drigs("user", "remove", "ann", "--yes")
+        self.cluster.drigs("user", "delete", "ann", "--yes")
         self.cluster.drigs("status")
 
 

@@ -178,7 +178,7 @@ class Cluster(Client):
         self.base_env = {"PATH": path, "LANG": "C.UTF-8", "DOCKER_HOST": f"unix://{self.dir}/no-docker.sock"}
         self.env = {**self.base_env, "HOME": str(self.cwd), "DRIGS_TOKEN": self.secret}
         if tls:
-            self.drigs("cluster", "init", "--dir", self.dir / "tls", "--hosts", ",".join(f"10.77.0.{n}" for n in range(1, 10)))
+            self.drigs("cluster", "certificates", "--dir", self.dir / "tls", "--hosts", ",".join(f"10.77.0.{n}" for n in range(1, 10)))
             self.ca = self.dir / "tls/ca.pem"
             self.env["DRIGS_TLS_CA"] = str(self.ca)
 

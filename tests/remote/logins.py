@@ -10,6 +10,6 @@ def log_in(cluster, name, *flags):
     user.cwd.mkdir(exist_ok=True)
     user.env = {**cluster.base_env, "HOME": str(user.cwd), "USER": "laptop"}
     user.config = user.cwd / ".config/drigs/config.yaml"
-    user.line = cluster.drigs("user", "add", name, *flags).stdout
+    user.line = cluster.drigs("user", "create", name, *flags).stdout
     user.run("sh", "-c", user.line)
     return user

@@ -186,7 +186,7 @@ class Native(CommonTests, ClusterTest):
         seconds = unique_duration()
         client = self.cluster.spawn(DRIGS, "exec", self.job, "sleep", seconds, token=token["token"], stderr=PIPE)
         wait_for("the command", lambda: is_running("sleep", seconds))
-        self.cluster.drigs("token", "revoke", token["name"])
+        self.cluster.drigs("token", "delete", token["name"])
         self.assertIn("revoked", client.communicate(timeout=TIMEOUT)[1])
         wait_for("the command to end", lambda: not is_running("sleep", seconds))
 

@@ -90,7 +90,7 @@ class Joining(ClusterTest):
                 self.assertNotIn(string[-30:], error)
         self.assertIn("`drigs login`", self.new_user("jobs", env={"DRIGS_TOKEN": user}, code=2))
         self.assertIn("`drigs-worker --join`", self.new_user("worker", env={"DRIGS_TOKEN": worker}, code=2))
-        self.cluster.drigs("token", "revoke", "revoked")
+        self.cluster.drigs("token", "delete", "revoked")
         wait_for("replication", lambda: "revoked" not in self.cluster.drigs("--stale", "token", "list").stdout)
         self.assertIn("ask an admin", self.new_user("login", user, code=5))
         note = self.cluster.drigs("token", "create", "--user", "bob", "--address", "127.0.0.1:9").stderr
@@ -99,7 +99,7 @@ class Joining(ClusterTest):
         self.assertFalse(self.config.exists())
 
     def test_a_server_of_another_cluster_gets_no_token(self):
-        self.cluster.drigs("cluster", "init", "--dir", self.home, "--hosts", "other")
+        self.cluster.drigs("cluster", "certificates", "--dir", self.home, "--hosts", "other")
         for ca, expected in [(self.home / "ca.pem", "does not match the fingerprint"), (self.cluster.ca, "invalid peer certificate")]:
             (self.home / "chain.pem").write_text((self.home / "other.pem").read_text() + ca.read_text())
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

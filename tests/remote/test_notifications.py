@@ -78,7 +78,7 @@ class Notifications(ClusterTest):
         cls.tls = Path(authority.name) / "tls"
         cls.cluster = Cluster(controller_env={**SLOW_RAFT, "SSL_CERT_FILE": str(cls.tls / "ca.pem")})
         cls.addClassCleanup(cls.cluster.close)
-        cls.cluster.drigs("cluster", "init", "--dir", cls.tls, "--hosts", HOST)
+        cls.cluster.drigs("cluster", "certificates", "--dir", cls.tls, "--hosts", HOST)
         cls.ann = cls.cluster.token("ann")
 
     def setUp(self):

@@ -188,7 +188,7 @@ class Forwarding(ForwardTest):
         self.assertEqual(idle.stdout.read(1), b"!")
         connection = self.open_echo(forward)
 
-        cluster.drigs("token", "revoke", token.split("_")[1])
+        cluster.drigs("token", "delete", token.split("_")[1])
         self.assertEqual(idle.wait(TIMEOUT), 5)
         self.assertIn(b"was revoked", idle.stderr.read())
         self.assertRaises(ConnectionResetError, read_all, connection)
@@ -327,7 +327,7 @@ class Workers(ForwardTest):
         connection = self.open_echo(forward)
         # With a valid join token, the worker would register its own token again.
         for token in (worker.env["DRIGS_TOKEN"], (worker.data / "token").read_text()):
-            self.cluster.drigs("token", "revoke", token.split("_")[1])
+            self.cluster.drigs("token", "delete", token.split("_")[1])
         self.assertRaises(ConnectionResetError, read_all, connection)
         forward.wait_for_message("was revoked")
 

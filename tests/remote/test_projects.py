@@ -143,7 +143,7 @@ class Environments(ProjectTest):
 
     def test_the_time_limit_and_the_idle_gpu_rule_start_after_the_build(self):
         """skypilot-org/skypilot#715: a cluster counted as idle during its setup."""
-        self.cluster.drigs("queue-set", "strict", "--idle-gpu-timeout", "2s", token=self.cluster.secret)
+        self.cluster.drigs("queue", "set", "strict", "--idle-gpu-timeout", "2s", token=self.cluster.secret)
         self.write_requirements("slow")
         limits = [["-t", "1s"], ["-p", "strict", "-G", "1"]]
         with self.index.stalled("slow"):

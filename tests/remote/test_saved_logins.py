@@ -211,7 +211,7 @@ class Access(ClusterTest):
             self.assertRegex(ask(key | headers), "403 .*other sites")
         self.assertRegex(ask(key, method="POST", path="/v1/services/ann/app/session"), "403 .*port-forward")
         self.assertIn("another --port", ann.error("dashboard", "--port", port))
-        self.cluster.drigs("user", "remove", "ann", "--yes")
+        self.cluster.drigs("user", "delete", "ann", "--yes")
         self.assertRegex(ask(key), "403 .*revoked")
         process.send_signal(signal.SIGINT)
         self.assertEqual(process.wait(TIMEOUT), 0)
@@ -219,7 +219,7 @@ class Access(ClusterTest):
     def test_the_sign_in_page_accepts_a_login_line(self):
         page = Browser()
         self.addCleanup(page.close)
-        line = self.cluster.drigs("user", "add", "bob").stdout.strip()
+        line = self.cluster.drigs("user", "create", "bob").stdout.strip()
         worker = self.cluster.drigs("token", "create", "--role", "worker").stderr.splitlines()[-1]
         page.call("Page.navigate", url=self.cluster.controllers[0].url)
         for text, expected in [(line[:-9], "truncated"), (worker, "joins a machine"), (f"{line[:70]} {line[70:]}", "No waiting jobs")]:

@@ -34,9 +34,9 @@ dataset create set out: ok; dataset list: ok; dataset download set: ok; dataset 
 exec DONE -- true: FAILED; explain HELD: ok; gpus: ok; grant DONE --everyone: ok; revoke DONE: ok; help: data; hold HELD: ok
 inspect DONE: ok; jobs: ok; jobs 999999: NOT_FOUND; login nonsense: INVALID; logs DONE: data; logs 999999: NOT_FOUND; man pages: ok
 notify list: ok; notify delete no-such: NOT_FOUND; notify set hook: INVALID; notify test no-such: NOT_FOUND; policy: ok
-policy set fifo: ok; port-forward DONE 0:80: FAILED; queue set a: ok; queue-set b: ok; queue list: ok; queues: ok; queue delete a: ok
+policy set fifo: ok; port-forward DONE 0:80: FAILED; queue set a: ok; queue list: ok; queue delete a: ok
 quota list: ok; quota set eve --max-gpus 1: ok; release 999999: NOT_FOUND; requeue 999999: NOT_FOUND; rerun DONE --dry-run: ok
-reservations: ok; reservation create r: INVALID; reservation delete r: NOT_FOUND; reservation list: ok; reserve r: INVALID
+reservation create r: INVALID; reservation delete r: NOT_FOUND; reservation list: ok
 results DONE: ok; run -- echo text: data; run -p no-such -- true: INVALID; run --dry-run -- true: ok; scp-names-home: INVALID
 secret list: ok; secret set 1: INVALID; secret delete NO_SUCH: NOT_FOUND; secret reset-key --no-such: INVALID; services: ok; settings: ok
 settings set --cuda-check true: ok; share: ok; shell: INVALID; simulate no-such: INVALID; skill: ok; slurm install bin: ok
@@ -134,7 +134,7 @@ class Scripting(unittest.TestCase):
                 else:
                     self.assertEqual(self.reason(*words), expected)
         commands = {it for it in self.commands() if not f"{it} ".startswith(tuple(f"{name} " for name in WITHOUT_FORMATS))}
-        self.assertLessEqual({"queue set", "queue-set", "cluster add", "inspect"}, commands)
+        self.assertLessEqual({"queue set", "cluster add", "inspect"}, commands)
         self.assertEqual({it for it in commands if not any(f"{line} ".startswith(f"{it} ") for line, _ in cases)}, set())
 
     def test_usage_errors_are_json(self) -> None:

@@ -175,7 +175,7 @@ class Proxying(GatewayTest):
         self.assertEqual((stalled.status, tunnel.getresponse().status), (200, 101))
         tunnel.sock.sendall(b"x")
         self.assertEqual(tunnel.sock.recv(1), b"x")
-        self.cluster.drigs("token", "revoke", token.split("_")[1])
+        self.cluster.drigs("token", "delete", token.split("_")[1])
         self.wait_for_event("closed /flood/revoked")
         self.wait_for_event("closed /upgrade/revoked")
         self.assertRaises(http.client.IncompleteRead, stalled.read)

@@ -36,7 +36,7 @@ def start_cluster():
     try:
         for features in FEATURES.values():
             cluster.add_worker(["--label", ",".join(f"{feature}=yes" for feature in features)])
-        cluster.drigs("queue-set", "short")
+        cluster.drigs("queue", "set", "short")
         # An array reserves one id for each of its tasks.
         cluster.run("scancel", cluster.sbatch("--hold", f"--array=2-{FIRST_ID}", "--wrap=true"))
     except BaseException:

@@ -85,7 +85,7 @@ class JobToken(SlurmTest):
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "token": child_token}
         to_itself, to_parent = (cluster.spawn(DRIGS, "exec", "-i", job, "--", "sh", "-c", command, **pipes) for job in (child, parent))
         self.assertEqual([client.stdout.readline() for client in (to_itself, to_parent)], ["up\n"] * 2)
-        cluster.drigs("token", "revoke", own["name"])
+        cluster.drigs("token", "delete", own["name"])
         self.assertNotEqual(to_parent.wait(TIMEOUT), 0)
         self.assertIn("all tokens of its owner ann", to_parent.stderr.read())
 

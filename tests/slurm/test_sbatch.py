@@ -150,7 +150,7 @@ class Sbatch(ScriptTest):
         self.assertIn("cannot open the output file", self.cluster.refused("sbatch", "-W", "-o", "missing/%j/out", "--wrap", "true"))
 
     def test_a_partition_list_takes_the_first_queue_that_can_run_the_job(self):
-        self.cluster.drigs("queue-set", "small", "--workers", "worker-1", "--max-time", "10m")
+        self.cluster.drigs("queue", "set", "small", "--workers", "worker-1", "--max-time", "10m")
         for args, expected in [([], "small"), (["-N2"], "default"), (["-t", "11"], "default")]:
             self.assertEqual(self.spec(self.held("-p", "missing,small,default", *args))["queue"], expected)
         self.assertRegex(self.cluster.refused("sbatch", "-p", "gpu", "--wrap", "true"), "no queue `gpu`; the queues are: default.*small")
@@ -168,8 +168,8 @@ class Sbatch(ScriptTest):
         self.cluster.drigs("cancel", array)
 
     def test_a_reservation_selects_its_workers(self):
-        self.cluster.drigs("reserve", "class", "--workers", "worker-2", "--users", "root", "--duration", "1h")
-        self.addCleanup(self.cluster.drigs, "reserve", "class", "--cancel")
+        self.cluster.drigs("reservation", "create", "class", "--workers", "worker-2", "--users", "root", "--duration", "1h")
+        self.addCleanup(self.cluster.drigs, "reservation", "delete", "class")
         self.assertEqual(
             self.cluster.batch("--reservation=class", script="echo $SLURMD_NODENAME $SLURM_JOB_RESERVATION"), "worker-2 class\n"
         )

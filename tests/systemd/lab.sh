@@ -29,7 +29,7 @@ init_again_is_harmless() {
 }
 
 new_user_logs_in_and_runs_a_job() {
-    as olga drigs user add ann >user.out
+    as olga drigs user create ann >user.out
     as laptop drigs login "$(printed_line user.out)"
     [ "$(run_as_ann -G 1 -- sh -c 'id -un | tee ~/kept')" = drigs-ann ]
 }
@@ -89,7 +89,7 @@ machine_joins_another_cluster() {
     wait_until grep drigs1_ first.out
     as olga sudo drigs join "$(printed_line first.out)" "${flags[@]}"
     wait_until units_are active
-    as root drigs user add ann >user.out
+    as root drigs user create ann >user.out
     as laptop drigs login "$(printed_line user.out)"
     [ "$(run_as_ann -G 1 -- sh -c 'echo $DRIGS_WORKER_ID $(cat ~/kept)')" = 'guest drigs-ann' ]
     job_reads_no_secret run_as_ann -G 1

@@ -16,13 +16,13 @@ data_is_intact() {
 
 packaged_services_run_with_tls() {
     dpkg --install /mnt/drigs_*.deb
-    drigs cluster init --dir /root/tls --hosts lab
+    drigs cluster certificates --dir /root/tls --hosts lab
     install -m 640 -g drigs-controller -t /etc/drigs /root/tls/{ca.pem,lab.pem,lab.key}
     echo DRIGS_TLS_CA=/etc/drigs/ca.pem | tee -a /etc/drigs/*.env
     printf 'DRIGS_TLS_%s\n' CERT=/etc/drigs/lab.pem KEY=/etc/drigs/lab.key >>/etc/drigs/controller.env
     echo DRIGS_CPUS=8 >>/etc/drigs/worker.env
     configure drigs-controller
-    drigs --token-file /etc/drigs/token --tls-ca /etc/drigs/ca.pem user add root --role admin | sh
+    drigs --token-file /etc/drigs/token --tls-ca /etc/drigs/ca.pem user create root --role admin | sh
     printf sesame | drigs secret set KEY --user ann
     submit --artifacts out -- sh -c 'echo weights >out' >stored
     completes "$(<stored)"
@@ -101,7 +101,7 @@ backup_is_restored_on_an_empty_machine() {
     drigs leave --force
     rm -r /var/lib/drigs /etc/drigs/*
     drigs init --restore /root/backup --address 127.0.0.1 --name second
-    drigs worker forget guest
+    drigs worker delete guest
     data_is_intact
     job_reads_no_secret run_as_ann
 }

@@ -20,7 +20,7 @@ pub enum TokenAction {
     /// List tokens
     List,
     /// Revoke tokens
-    #[command(name = "delete", alias = "revoke")]
+    #[command(name = "delete")]
     Revoke {
         /// Token names, as shown by `drigs token list`
         #[arg(required = true)]

@@ -33,12 +33,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug, Subcommand)]
 pub enum Action {
     /// Create a token for a user, and print the user's `drigs login` line
-    #[command(name = "create", alias = "add")]
+    #[command(name = "create")]
     Add(AddArgs),
     /// List the users who have tokens or stored data
     List,
     /// Revoke a user's tokens, cancel their jobs, and delete all that they own, also on the workers
-    #[command(name = "delete", alias = "remove")]
+    #[command(name = "delete")]
     Remove {
         /// User name
         #[arg(value_parser = name)]

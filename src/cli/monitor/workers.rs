@@ -45,7 +45,7 @@ pub enum Action {
         gpu: Vec<String>,
     },
     /// Remove an unreachable worker and reschedule its jobs immediately
-    #[command(name = "delete", aliases = ["forget", "remove"], long_about = FORGET_HELP)]
+    #[command(name = "delete", long_about = FORGET_HELP)]
     Forget {
         /// Worker name or ID
         name: String,

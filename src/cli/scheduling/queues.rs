@@ -16,7 +16,7 @@ pub enum Action {
     /// List queues
     List(Watch),
     /// Create a queue, or change its settings
-    #[command(visible_alias = "create", mut_arg("delete", |it| it.hide(true)))]
+    #[command(visible_alias = "create")]
     Set(Box<QueueSetArgs>),
     /// Delete a queue, which must have no unfinished jobs
     Delete { name: String },
@@ -65,11 +65,6 @@ pub struct QueueSetArgs {
     /// Accept new jobs
     #[arg(long)]
     open: bool,
-    /// Delete the queue, which must have no unfinished jobs
-    #[arg(long, conflicts_with_all = [
-        "priority", "weight", "max_gpus", "guaranteed_gpus", "users", "default_time", "max_time", "max_priority", "workers", "close", "open",
-    ])]
-    delete: bool,
 }
 
 /// The value of a flag that sets a limit, or removes it with `none`.
@@ -148,7 +143,7 @@ async fn delete(name: &str, session: &mut Session<'_>) -> Result<(), Failure> {
     report(name, "deleted", session)
 }
 
-pub async fn list(watch: Watch, session: &mut Session<'_>) -> Result<(), Failure> {
+async fn list(watch: Watch, session: &mut Session<'_>) -> Result<(), Failure> {
     watch
         .run(session, async |session| {
             let queues = session.api.queues(session.consistency).await?;
@@ -221,11 +216,8 @@ async fn warn_if_overcommitted(session: &mut Session<'_>) -> Result<(), Failure>
     Ok(())
 }
 
-/// Creates, updates or deletes a queue. Settings without a flag keep their values.
-pub async fn set(args: QueueSetArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    if args.delete {
-        return delete(&args.name, session).await;
-    }
+/// Creates or updates a queue. Settings without a flag keep their values.
+async fn set(args: QueueSetArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let existing = session.api.queues(session.consistency).await?;
     let existing = existing.into_iter().find(|view| view.name == args.name);
     let verb = if existing.is_some() { "changed" } else { "created" };

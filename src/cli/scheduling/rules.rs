@@ -74,7 +74,7 @@ pub enum ReservationAction {
     /// List reservations
     List,
     /// Create or replace a reservation
-    #[command(alias = "set", mut_arg("cancel", |it| it.hide(true)))]
+    #[command(alias = "set")]
     Create(ReserveArgs),
     /// Delete a reservation
     Delete { name: String },
@@ -85,7 +85,7 @@ pub struct ReserveArgs {
     /// Reservation name
     name: String,
     /// Workers to reserve, comma-separated
-    #[arg(long, value_name = "NAMES", value_delimiter = ',', required_unless_present = "cancel")]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', required = true)]
     workers: Vec<String>,
     /// Users allowed on the reserved workers, comma-separated
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
@@ -94,11 +94,8 @@ pub struct ReserveArgs {
     #[arg(long, value_name = "TIME", visible_alias = "start", value_parser = spec::begin)]
     from: Option<spec::Begin>,
     /// Duration, such as 4h or 2d
-    #[arg(long = "for", visible_alias = "duration", value_name = "TIME", value_parser = length, required_unless_present = "cancel")]
-    length: Option<Millis>,
-    /// Cancel the reservation
-    #[arg(long, conflicts_with_all = ["workers", "users", "from", "length"])]
-    cancel: bool,
+    #[arg(long = "for", visible_alias = "duration", value_name = "TIME", value_parser = length)]
+    length: Millis,
 }
 
 fn length(text: &str) -> Result<Millis, String> {
@@ -205,17 +202,14 @@ async fn unreserve(name: String, session: &mut Session<'_>) -> Result<(), Failur
     session.screen.report(&serde_json::json!({ "reservation": name, "done": "given up" }))
 }
 
-pub async fn reserve(args: ReserveArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+async fn reserve(args: ReserveArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let name = args.name;
-    if args.cancel {
-        return unreserve(name, session).await;
-    }
     let now = (session.screen.clock)();
     let from = match args.from {
         Some(from) => from.at(now, &session.screen.time_zone).map_err(Failure::usage)?,
         None => now,
     };
-    let until = from + args.length.unwrap_or_default();
+    let until = from + args.length;
     let mut workers = std::collections::BTreeSet::new();
     for worker in &args.workers {
         workers.insert(worker_id(worker, session).await?);
@@ -247,7 +241,7 @@ async fn worker_id(name: &str, session: &Session<'_>) -> Result<WorkerId, Failur
     })
 }
 
-pub async fn reservations(session: &mut Session<'_>) -> Result<(), Failure> {
+async fn reservations(session: &mut Session<'_>) -> Result<(), Failure> {
     let rules = session.api.rules(session.consistency).await?;
     let workers = session.api.workers(session.consistency).await?;
     let name = |id: &WorkerId| {

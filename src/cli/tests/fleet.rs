@@ -146,7 +146,7 @@ fn worker_and_gpu_commands() {
     "#]],
     );
     check_calls(
-        "worker forget w1 --yes",
+        "worker delete w1 --yes",
         expect![[r#"
         ! forgotten w1
         ? worker w1 Forget
@@ -342,7 +342,7 @@ fn cluster_policy_and_queue_commands() {
         "#]],
     );
     check(
-        "queues",
+        "queue list",
         expect![[r#"
             NAME     STATE  PRIORITY  WEIGHT  MAX GPUS  GUARANTEED  WAITING  ACTIVE
             default  OPEN          0       1         -           0        2       4
@@ -350,7 +350,7 @@ fn cluster_policy_and_queue_commands() {
         "#]],
     );
     check_calls(
-        "queue-set night --weight 5 --max-gpus none --close",
+        "queue set night --weight 5 --max-gpus none --close",
         expect![[r#"
             ! changed queue night
             ? queues
@@ -358,7 +358,7 @@ fn cluster_policy_and_queue_commands() {
         "#]],
     );
     check_calls(
-        "queue-set night --users ann,bob",
+        "queue set night --users ann,bob",
         expect![[r#"
             ! changed queue night
             ? queues
@@ -366,13 +366,13 @@ fn cluster_policy_and_queue_commands() {
         "#]],
     );
     check(
-        "queue-set night --users all,ann",
+        "queue set night --users all,ann",
         expect![[r#"
             usage: --users: `all` cannot be combined with user names, because it already means every user; give either `all` or a list of users
         "#]],
     );
     check(
-        "-o wide queues",
+        "-o wide queue list",
         expect![[r#"
         NAME     STATE  PRIORITY  WEIGHT  MAX GPUS  GUARANTEED  WAITING  ACTIVE  USERS
         default  OPEN          0       1         -           0        2       4  all
@@ -380,7 +380,7 @@ fn cluster_policy_and_queue_commands() {
     "#]],
     );
     check_calls(
-        "queue-set new",
+        "queue set new",
         expect![[r#"
             ! created queue new
             ? queues
@@ -569,7 +569,7 @@ fn tokens() {
     "#]],
     );
     check_calls(
-        "token revoke ann-1 rack",
+        "token delete ann-1 rack",
         expect![[r#"
         ! revoked ann-1
         ! revoked rack

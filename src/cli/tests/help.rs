@@ -25,13 +25,16 @@ fn aliases_parse_like_the_released_names() {
     for (line, released, alias) in [
         ("{} 1", "inspect", "describe"),
         ("{}", "workers", "nodes"),
-        ("worker {} w1", "forget", "remove"),
         ("jobs --{} 3s", "deadline", "request-timeout"),
         ("jobs --{}", "no-header", "no-headers"),
         ("submit --{} k -- true", "key", "idempotency-key"),
         ("top --{} 5", "every", "interval"),
         ("policy set --{} 5m", "ageing", "aging"),
-        ("reserve r --workers w1 {} 1h", "--from 16:00 --for", "--start 16:00 --duration"),
+        (
+            "reservation create r --workers w1 {} 1h",
+            "--from 16:00 --for",
+            "--start 16:00 --duration",
+        ),
         ("token create --{} 1h", "expires", "ttl"),
         ("cluster recover --data-dir d --{}", "abandon-majority", "force"),
     ] {

@@ -131,7 +131,7 @@ fn callers(lab: &Lab, join_token: &str, worker: &Worker, user: &str) -> Vec<Call
     let forged = format!("{}zzzz", &admin[..admin.len() - 4]);
     let expired = token(lab, "--user ada --role admin --name brief --expires 1ms");
     let revoked = token(lab, "--user ada --role admin --name gone");
-    lab.run_ok(&["token", "revoke", "gone"]);
+    lab.run_ok(&["token", "delete", "gone"]);
     let viewer = token(lab, "--user vic --role viewer --name vic");
     let truncated = lab.token[1..].to_owned();
     let (anonymous, with_role) = (Identity::Anonymous, Identity::User);

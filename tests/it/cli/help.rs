@@ -58,7 +58,7 @@ fn every_command_has_help_a_man_page_and_completions() {
 
 #[test]
 fn every_short_help_fits_one_screen() {
-    let hidden = ["", "queues", "queue-set", "reserve", "reservations", "worker --join=host:7070"];
+    let hidden = ["", "worker --join=host:7070"];
     let commands = commands_below("").into_iter().chain(hidden.map(String::from));
     let daemons = [env!("CARGO_BIN_EXE_drigs-controller"), env!("CARGO_BIN_EXE_drigs-worker")]
         .map(|it| text(&Command::new(it).arg("-h").env("COLUMNS", "100").output().unwrap()));

@@ -1,4 +1,4 @@
-//! `NOUN list|create|set|delete`, the released spellings, and common guesses.
+//! `NOUN list|create|set|delete` and common guesses.
 
 use super::{User, mistakes::assert_rejected};
 use crate::lab::text;
@@ -8,19 +8,15 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 #[test]
-fn objects_are_created_listed_and_deleted_in_both_spellings() {
+fn objects_are_created_listed_and_deleted() {
     let user = User::new();
     let period = "--workers worker-1 --from now+300d --for 1m";
     for (create, list, delete) in [
         ("queue create", "queue list", "queue delete"),
-        ("queue -ojson set --weight 2", "queues", "queue-set --delete"),
-        ("queue-set", "-o wide queue list", "queue delete"),
-        (&format!("reservation create {period}"), "reservations", "reserve --cancel"),
-        (&format!("reserve {period}"), "reservation list", "reservation delete"),
+        ("queue -ojson set --weight 2", "-o wide queue list", "queue delete"),
+        (&format!("reservation create {period}"), "reservation list", "reservation delete"),
         ("token create --user tess --name", "tokens", "token delete"),
-        ("token create --user tess --name", "token list", "token revoke"),
         ("user create", "users", "user delete -y"),
-        ("user add", "user list", "user remove -y"),
     ] {
         for (change, exists) in [(create, true), (delete, false)] {
             user.stdout(&words(&format!("{change} spelt")));
@@ -51,9 +47,9 @@ fn aliases_reach_their_commands() {
     let pairs = "job=jobs,job list=jobs,jobs list=jobs,job create=submit,job set=update,job logs=logs,job status 2=explain,\
         status --watch 2=status,status --watch -o json=status,queue --watch -u list=jobs,queue=queue,nodes=workers,\
         gpu list=gpus,service list=services,event list=events,artifact list=artifacts,result list=results,\
-        worker -o json list=worker list,workers list=workers,worker forget=worker delete,worker remove=worker delete,\
+        worker -o json list=worker list,workers list=workers,\
         machine list=cluster machines,controller list=cluster status,controller create=cluster add,controller set=cluster move,\
-        controller delete=cluster remove,cluster init=cluster certificates,datasets=dataset list,dataset set=dataset create,\
+        controller delete=cluster remove,datasets=dataset list,dataset set=dataset create,\
         secrets=secret list,secret create=secret set,notify create=notify set,quotas list=quota list,policy list=policy,\
         settings list=settings,storage list=storage status";
     for (alias, command) in pairs.split(',').filter_map(|it| it.split_once('=')) {

@@ -61,7 +61,7 @@ fn training_survives_the_loss_of_a_leader_a_rank_and_a_worker() {
     let lost = lab.task(job, 0).worker_names[1].clone();
     kill_machine(&mut lab, &lost);
     wait_long("the worker is removed", || {
-        lab.drigs(&["worker", "forget", &lost, "--yes"]);
+        lab.drigs(&["worker", "delete", &lost, "--yes"]);
         !lab.run_ok(&["workers"]).contains(&lost)
     });
     wait_long("the gang moves", || lab.task(job, 0).attempt == 3);

@@ -164,7 +164,7 @@ fn every_attempt_and_node_of_a_short_job_has_totals() {
 #[test]
 fn a_job_with_idle_gpus_is_warned_and_stopped_and_others_keep_running() {
     let lab = lab_with_gpus("simulated:3xT4");
-    lab.run_ok(&["queue-set", "other"]);
+    lab.run_ok(&["queue", "set", "other"]);
     let sleeper = |name| with_gpu(name, "exec sleep 600");
     let [idle, busy] = ["idle", "busy"].map(|name| lab.submit(sleeper(name)));
     let exempt = lab.submit(JobSpec { queue: "other".into(), ..sleeper("exempt") });
@@ -179,7 +179,8 @@ fn a_job_with_idle_gpus_is_warned_and_stopped_and_others_keep_running() {
 
     let rule = |warning| {
         lab.drigs(&[
-            "queue-set",
+            "queue",
+            "set",
             "default",
             "--idle-gpu-timeout",
             "4s",
@@ -191,7 +192,7 @@ fn a_job_with_idle_gpus_is_warned_and_stopped_and_others_keep_running() {
         text(&rule("5s"))
             .contains("the idle GPU warning after 5s must come before the timeout of 4s")
     );
-    assert_eq!(json_of(&lab, &["queues"])[0]["idle_gpus"], Value::Null);
+    assert_eq!(json_of(&lab, &["queue", "list"])[0]["idle_gpus"], Value::Null);
     assert!(rule("1s").status.success());
     lab.wait_for_state(idle, TaskState::Failed);
 

@@ -10,7 +10,7 @@ class Failures(MachinesTest):
     def test_five_machines_lose_power_and_then_two_voters_under_load(self):
         a, b, c, d, e = machines = self.lab("abcde", "--replace-after=40s")
         laptop = self.network.add("laptop")
-        laptop.run("sh", "-c", a.drigs("user", "add", "pat", "--role=admin").stdout)
+        laptop.run("sh", "-c", a.drigs("user", "create", "pat", "--role=admin").stdout)
         job = laptop.store_data()
         load = "for n in $(seq 300); do [ ! -e stop ] || break; drigs submit -- sleep 3 >>acknowledged; sleep 3; done"
         laptop.run("sh", "-c", f"({load}; touch stopped) >/dev/null 2>&1 &")
@@ -70,7 +70,7 @@ class Failures(MachinesTest):
         blocked.destroy()
         old = a.machines()["b"]["controller"]
         b.destroy()
-        wait_for("the worker to be unreachable", lambda: a.drigs("worker", "forget", "b", check=False).returncode == 0, interval=2)
+        wait_for("the worker to be unreachable", lambda: a.drigs("worker", "delete", "b", check=False).returncode == 0, interval=2)
         self.network.add("b", number=2).start("join", self.line)
         a.wait_for_roles(a="voter", b="voter", d="voter")
         self.assertGreater(a.machines()["b"]["controller"], old)

@@ -117,13 +117,13 @@ class Maintenance(MachinesTest):
 
     def test_an_existing_cluster_is_adopted_one_machine_at_a_time(self):
         a, b, c = machines = [self.network.add(name) for name in "abc"]
-        a.shell("cd /var/tmp; for dir in tls other; do drigs cluster init --dir $dir --hosts lab; done")
+        a.shell("cd /var/tmp; for dir in tls other; do drigs cluster certificates --dir $dir --hosts lab; done")
         for number, machine in enumerate(machines, 1):
             if machine != a:
                 shutil.copytree(a.disk / "tmp/tls", machine.disk / "tmp/tls")
             machine.shell(OLD.format(number))
         admin = "drigs --deadline=2m -H 10.78.0.1:7070 --token=secret --tls-ca=/etc/drigs/ca.pem"
-        a.run("sh", "-ec", f"{admin} user add pat --role=admin | sh")
+        a.run("sh", "-ec", f"{admin} user create pat --role=admin | sh")
         job = a.store_data()
         running = a.submit("-l", "rack=2", "--", "sleep", 3600)
         a.wait_for_state(running, "RUNNING")
@@ -144,4 +144,4 @@ class Maintenance(MachinesTest):
 
     def forget(self, client, names):
         for name in names:
-            wait_for(f"{name} to be lost", lambda it=name: client.drigs("worker", "forget", it, check=False).returncode == 0, interval=2)
+            wait_for(f"{name} to be lost", lambda it=name: client.drigs("worker", "delete", it, check=False).returncode == 0, interval=2)

@@ -34,7 +34,7 @@ class Rebuilds(MachinesTest):
         backup = max(wait_for("a backup", lambda: list(a.dir.glob("backups/2*"))))
         job = a.store_data()
         # The last write before the power fails.
-        a.drigs("user", "add", "bob")
+        a.drigs("user", "create", "bob")
         reboot(a)
         self.assertIn("use --recover", a.error("init", f"--restore={DIR}/controller", "--foreground", root=True))
         self.assertNotIn("bob (user)", a.start("init", f"--restore={DIR}/backups/{backup.name}", "--yes"))

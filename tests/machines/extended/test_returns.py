@@ -47,7 +47,7 @@ class Returns(MachinesTest):
         self.assertNotIn("attempt", waiting.split("going on without")[0])
         a.plug_in()
         b.wait_for_roles(a="copy", b="voter")
-        self.assertIn("new", a.drigs("queues").stdout)
+        self.assertIn("new", a.drigs("queue", "list").stdout)
 
     def test_a_write_during_the_stop_is_not_set_aside(self) -> None:
         a, b = self.lab("ab")
@@ -60,7 +60,7 @@ class Returns(MachinesTest):
         a.plug_in()
         wait_for("the late write", (a.disk / "tmp/late").exists)
         a.wait_for_roles(a="voter", b="copy")
-        self.assertIn("late", a.drigs("queues").stdout)
+        self.assertIn("late", a.drigs("queue", "list").stdout)
 
     def test_a_login_does_not_go_back_in_silence(self) -> None:
         a, b = self.lab("ab")
@@ -88,9 +88,9 @@ class Returns(MachinesTest):
         self.assertGreater(bob.submit("--files=code", "--", "true"), 1_000_000)
         b.drigs("-H", f"{b.host}:7070", "cluster", "choose", old, "--yes")
         a.wait_for_roles(a="voter", b="copy")
-        self.assertIn("has given way", bob.drigs("queues").stderr)
+        self.assertIn("has given way", bob.drigs("queue", "list").stderr)
         self.assertIn("has given way", python(eve).stderr)
-        self.assertEqual((python(bob).stderr, eve.drigs("queues").stderr), ("", ""))
+        self.assertEqual((python(bob).stderr, eve.drigs("queue", "list").stderr), ("", ""))
 
     def test_what_a_moved_machine_leaves_can_be_restored(self) -> None:
         (a,) = self.lab("a")

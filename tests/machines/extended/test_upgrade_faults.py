@@ -54,7 +54,7 @@ def released_lab(names, program):
                 machine.start("join", line)
             first.wait_for_roles(**dict.fromkeys(names, "voter"))
             laptop = network.add("laptop", binary=program)
-            laptop.run("sh", "-c", first.drigs("user", "add", "pat", "--role=admin").stdout)
+            laptop.run("sh", "-c", first.drigs("user", "create", "pat", "--role=admin").stdout)
             for machine in [*machines, laptop]:
                 machine.shell(f"cp {DRIGS} {NEW}")
             yield machines, laptop, laptop.store_data()

@@ -108,7 +108,7 @@ class CheckpointProperties(ClusterTest):
         cluster, worker = self.cluster, self.cluster.workers[-1]
         if kill == "lose":
             worker.destroy()
-            wait_for("the loss", lambda: cluster.drigs("worker", "forget", "-y", worker.name, check=False).returncode == 0, interval=1)
+            wait_for("the loss", lambda: cluster.drigs("worker", "delete", "-y", worker.name, check=False).returncode == 0, interval=1)
             limit_uplink(cluster.add_worker(), rng.choice([5, 100]))
         for job, pid in zip(self.cases, pids, strict=True):
             if kill == "kill":

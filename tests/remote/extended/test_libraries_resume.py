@@ -53,7 +53,7 @@ class LibrariesResume(ClusterTest):
         worker.destroy()
         if not crash_first:
             wait_for(
-                "the worker to be forgotten", lambda: cluster.drigs("worker", "forget", "-y", worker.name, check=False).returncode == 0
+                "the worker to be forgotten", lambda: cluster.drigs("worker", "delete", "-y", worker.name, check=False).returncode == 0
             )
         cluster.add_worker()
 

@@ -47,7 +47,7 @@ class WrappedTraining(ClusterTest):
         stored = wait_for_save(saved)
         self.assertEqual(printed(2, r"resumed from (\d+)"), saved)
         worker.destroy()
-        wait_for("the loss", lambda: cluster.drigs("worker", "forget", "-y", worker.name, check=False).returncode == 0, interval=1)
+        wait_for("the loss", lambda: cluster.drigs("worker", "delete", "-y", worker.name, check=False).returncode == 0, interval=1)
         cluster.add_worker()
         cluster.drigs("wait", job, timeout=900)
         self.assertIn(printed(3, r"resumed from (\d+)"), range(stored, 200))

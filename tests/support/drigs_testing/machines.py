@@ -119,7 +119,7 @@ class Machine(Client):
     def add_user(self, name):
         """Returns the client of a new user, who works on a laptop, and has a file `code` to upload."""
         laptop = self.network.add(f"laptop-{name}", binary=self.binary)
-        laptop.drigs("login", self.json("user", "add", name)["login"].split()[-1])
+        laptop.drigs("login", self.json("user", "create", name)["login"].split()[-1])
         laptop.run("touch", "code")
         return laptop
 

@@ -64,7 +64,7 @@ pub enum Action {
     /// Move the dashboard and the HTTP API to another port, for example to leave 8000 to vLLM
     HttpPort(http_port::HttpPortArgs),
     /// Create or renew the controllers' TLS certificates
-    #[command(name = "certificates", alias = "init", after_help = INIT_EXAMPLES)]
+    #[command(name = "certificates", after_help = INIT_EXAMPLES)]
     Init(InitArgs),
     /// List the controllers with their roles and replication progress
     Status(Watch),
