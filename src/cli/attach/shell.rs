@@ -3,8 +3,6 @@
 //! The shell is a job whose command runs on a pseudo-terminal. This command submits it, and attaches to the terminal through a
 //! controller.
 
-mod legacy;
-
 use std::{
     io::{self, IsTerminal as _},
     time::{Duration, Instant},
@@ -27,7 +25,7 @@ use drigs_client::api::stream::{Duplex, StreamRequest, StreamTarget};
 use drigs_client::api::{ErrorKind, JobAction, SubmitRequest, TargetRef, output::parts};
 use drigs_client::spec::SpecFlags;
 use drigs_core::model::{
-    AttemptId, Capabilities, IdempotencyKey, JobId, JobSpec, Millis, TaskId, TaskState, UserName,
+    AttemptId, IdempotencyKey, JobId, JobSpec, Millis, TaskId, TaskState, UserName,
 };
 
 #[derive(Args, Clone, Debug)]
@@ -96,22 +94,11 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_>) -> Result<(), Failu
             "--idle-timeout watches only one node; limit a shell on several nodes with --time",
         ));
     }
-    let mut interactive = job.spec.clone();
-    interactive.remote_mut().interactive = true;
-    interactive.command = match args.words.is_empty() {
+    job.spec.remote_mut().interactive = true;
+    job.spec.command = match args.words.is_empty() {
         true => DEFAULT_COMMAND.map(str::to_owned).into(),
-        false => args.words.clone(),
+        false => args.words,
     };
-    let mut listener = None;
-    if !needs_old_worker(&interactive, session).await? {
-        job.spec = interactive;
-    } else if job.has_files() || job.spec.container.is_some() || idle_timeout.is_some() {
-        return Err(Failure::failed(
-            "no upgraded worker can run this shell, and older workers do not support --files, --container or --idle-timeout in `drigs shell`; upgrade the controllers and workers",
-        ));
-    } else {
-        listener = Some(legacy::Listener::bind(&mut job.spec, &args.words, session.api).await?);
-    }
     let user = session.user.clone();
     let submitted = job.submit(session, |spec| request(spec, &user)).await?;
     session.screen.warn(&submitted.warnings);
@@ -121,11 +108,11 @@ pub async fn run(args: ShellArgs, session: &mut Session<'_>) -> Result<(), Failu
     session.screen.document.begin_data();
     let mut signals = Signals::catch(&[SIGINT, SIGTERM, SIGHUP])?;
     let result = tokio::select! {
-        result = interact(id, listener, idle_timeout, session) => result,
+        result = interact(id, idle_timeout, session) => result,
         signal = signals.next() => Err(killed_by(signal)),
     };
     match result {
-        Ok(Some(status)) if has_many_ranks => {
+        Ok(status) if has_many_ranks => {
             cancel(id, session).await;
             exit_like(status)
         }
@@ -156,44 +143,14 @@ fn request(spec: JobSpec, user: &UserName) -> SubmitRequest {
     }
 }
 
-/// Returns whether only outdated workers could run the shell's job, as can happen during an upgrade. Such workers cannot relay a
-/// terminal through the controllers, so `drigs shell` must have the job connect directly back to the user's machine.
-async fn needs_old_worker(spec: &JobSpec, session: &Session<'_>) -> Result<bool, Failure> {
-    let workers = session.api.workers(session.consistency).await?;
-    let old = workers.iter().filter(|it| !it.capabilities.contains(Capabilities::STREAMS)).count();
-    if old == 0 || old == workers.len() {
-        return Ok(old > 0);
-    }
-    let dry_run = SubmitRequest { dry_run: true, ..request(spec.clone(), &session.user) };
-    Ok(session.api.submit(dry_run).await.is_err())
-}
-
-/// Waits for the shell's job to start, and connects the local terminal to it. Returns the command's exit status, or `None` with an
-/// older worker, which does not send it.
+/// Waits for the shell's job to start, and connects the local terminal to it. Returns the command's exit status.
 async fn interact(
     id: JobId,
-    legacy: Option<legacy::Listener>,
     idle_timeout: Option<Millis>,
     session: &mut Session<'_>,
-) -> Result<Option<ExitStatus>, Failure> {
-    let Some(listener) = legacy else {
-        let attempt = wait_for_start(id, session).await?;
-        return attach(attempt, idle_timeout, session).await.map(Some);
-    };
-    let monitor = async {
-        loop {
-            sleep(MAX_PAUSE).await;
-            if let Err(failure) = wait_for_start(id, session).await {
-                return failure;
-            }
-        }
-    };
-    let connection = tokio::select! {
-        connection = listener.accept() => connection?,
-        failure = monitor => return Err(failure),
-    };
-    legacy::relay(connection).await?;
-    Ok(None)
+) -> Result<ExitStatus, Failure> {
+    let attempt = wait_for_start(id, session).await?;
+    attach(attempt, idle_timeout, session).await
 }
 
 /// Waits until the job runs, and prints why it is waiting.
@@ -278,7 +235,7 @@ async fn open_stream(
 /// Waits until the job behind `drigs shell` has finished. The result makes `drigs` exit with the remote command's exit code.
 async fn finish(
     job: JobId,
-    status: Option<ExitStatus>,
+    mut status: ExitStatus,
     session: &mut Session<'_>,
 ) -> Result<(), Failure> {
     let began = Instant::now();
@@ -295,7 +252,6 @@ async fn finish(
             Ok(_) | Err(_) => sleep(MAX_PAUSE / 4).await,
         }
     };
-    let Some(mut status) = status else { return wait::exit_status(&finished?) };
     if let Some(job) = finished.iter().flatten().next().filter(|_| !status.message.is_empty()) {
         status.message = format!("{}; {}", status.message, wait::summary(job));
     }

@@ -19,14 +19,11 @@ use rustls::{
         WantsClientCert, WebPkiServerVerifier, danger::ServerCertVerifier, verify_server_name,
     },
     crypto::{CryptoProvider, ring},
-    pki_types::{
-        CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime,
-        pem::PemObject as _,
-    },
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject as _},
     server::{ParsedCertificate, WebPkiClientVerifier},
 };
 use tokio::{net::TcpStream, time::sleep};
-use tokio_rustls::{TlsAcceptor, TlsConnector, client::TlsStream};
+use tokio_rustls::{TlsConnector, client::TlsStream};
 use tracing::{info, warn};
 
 use crate::rpc::{fixed_name::FixedName, known_cluster::KnownCluster, pinned_ca::PinnedCa};
@@ -85,24 +82,6 @@ struct Configs {
     client: Arc<ClientConfig>,
     /// The TLS server configurations for the gRPC port and the HTTP port. `None` unless this process is a controller.
     server: Option<(Arc<ServerConfig>, Arc<ServerConfig>)>,
-}
-
-/// Creates a TLS acceptor with a new self-signed certificate, and returns both. `drigs shell` uses it when the job connects back
-/// to the user's terminal. No CA signed the certificate, so the job needs a copy to verify it.
-///
-/// # Errors
-/// No key could be generated.
-pub fn ephemeral_acceptor() -> anyhow::Result<(TlsAcceptor, CertificateDer<'static>)> {
-    let key = rcgen::KeyPair::generate()?;
-    let certificate = rcgen::CertificateParams::default().self_signed(&key)?.der().clone();
-    let secret = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
-    let mut config = ServerConfig::builder_with_provider(PROVIDER.clone())
-        .with_safe_default_protocol_versions()?
-        .with_no_client_auth()
-        .with_single_cert(vec![certificate.clone()], secret)?;
-    // The session is never resumed.
-    config.send_tls13_tickets = 0;
-    Ok((TlsAcceptor::from(Arc::new(config)), certificate))
 }
 
 impl TlsArgs {
