@@ -14,7 +14,7 @@ fn run(command: &mut Command, log: &Path) -> (bool, String) {
 fn a_rust_skip_is_printed_and_logged() {
     let dir = tempfile::tempdir().unwrap();
     let log = dir.path().join("skips");
-    let test = "third_party::a_legacy_agent_is_listed_and_gets_no_jobs";
+    let test = "third_party::the_published_client_works_while_the_leader_dies";
     let mut without_tools = Command::new(std::env::current_exe().unwrap());
     without_tools.args(["--exact", test]).env("DRIGS_TEST_TOOLS", dir.path());
     let (passed, output) = run(&mut without_tools, &log);

@@ -9,7 +9,7 @@ use std::{
 use drigs_core::model::{JobId, TaskState};
 use expect_test::expect;
 
-use crate::lab::{Lab, wait_until};
+use crate::lab::Lab;
 
 /// Returns the path of the program `name`, or reports a skipped test if it is not installed.
 fn tool(name: &str) -> Option<PathBuf> {
@@ -132,28 +132,6 @@ fn the_published_client_works_while_the_leader_dies() {
     "#]].assert_eq(&transcript);
     let inspected = run_client(&lab, &client, follower, "inspect 2");
     assert!(inspected.contains("\"status\": \"RUNNING\""), "{inspected}");
-}
-
-#[test]
-fn a_legacy_agent_is_listed_and_gets_no_jobs() {
-    let Some(client) = tool("drigs") else { return };
-    let lab = Lab::start(&["--workers", "0"]);
-    let url = format!("http://{}", lab.flag("controller-1", "--http"));
-    let mut agent = Command::new(&client)
-        .args(["worker", "agent", "--worker-id", "kaggle-1", "--no-gpu", "--controller-url", &url])
-        .env("DRIGS_API_KEY", &lab.token)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .expect("the program starts");
-    wait_until("the agent is listed", || {
-        run_client(&lab, &client, 1, "workers").contains("kaggle-1")
-    });
-    assert!(run_client(&lab, &client, 1, "workers").contains("UNAVAILABLE"));
-    lab.run_ok(&["submit", "--", "true"]);
-    assert!(lab.run_ok(&["explain", "1"]).contains("no worker"));
-    agent.kill().and_then(|()| agent.wait()).expect("a child process");
 }
 
 /// No route may give an undocumented response or a server error, or accept input that violates its schema.

@@ -14,7 +14,6 @@ mod files;
 mod fleet;
 mod job_file;
 mod jobs;
-mod legacy_agents;
 mod logs;
 mod metrics;
 mod number;
@@ -151,9 +150,6 @@ fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
         .routes(routes!(fleet::resume))
         .routes(routes!(fleet::forget))
         .routes(routes!(fleet::gpus))
-        .routes(routes!(fleet::register))
-        .routes(routes!(fleet::heartbeat))
-        .routes(routes!(fleet::deregister))
         .routes(routes!(cluster::queues))
         .routes(routes!(cluster::put_queue, cluster::delete_queue))
         .routes(routes!(cluster::policy))

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Deserializer, de::Error as _};
 
 /// Deserializes a non-negative integer. Accepts `3.0`, because JSON has only one number type.
-pub fn integer<'de, D: Deserializer<'de>, N: TryFrom<u64>>(from: D) -> Result<N, D::Error> {
+fn integer<'de, D: Deserializer<'de>, N: TryFrom<u64>>(from: D) -> Result<N, D::Error> {
     let number = serde_json::Number::deserialize(from)?.as_f64().unwrap_or(f64::NAN);
     let integer =
         (number.fract() == 0.0 && (0.0..=9e15).contains(&number)).then_some(number as u64);

@@ -96,8 +96,6 @@ mod tests {
             ("HEAD", "/v1/jobs", "limits=1"),
             ("POST", "/v1/jobs", "strict=true&dry%2Drun=true"),
             ("POST", "/v1/jobs/{id}/cancel", "force"),
-            // DRIGS 0.1 agents send `status`.
-            ("POST", "/v1/workers/{worker}/heartbeat", "status=HEALTHY"),
         ] {
             let uri = format!("/?{query}").parse().expect("valid URI");
             let method = method.parse().expect("valid method");
@@ -111,7 +109,6 @@ mod tests {
             HEAD /v1/jobs?limits=1: Problem { kind: "about:blank", title: "Bad Request", status: 400, detail: "unknown parameter `limits` for GET /v1/jobs; valid parameters: status, user, queue, name, search, since, active, limit, cursor, spec", reason: None }
             POST /v1/jobs?strict=true&dry%2Drun=true: Problem { kind: "about:blank", title: "Bad Request", status: 400, detail: "unknown parameter `dry-run` for POST /v1/jobs; valid parameters: dry_run, strict, user, default_user", reason: None }
             POST /v1/jobs/{id}/cancel?force: Problem { kind: "about:blank", title: "Bad Request", status: 400, detail: "unknown parameter `force` for POST /v1/jobs/{id}/cancel; it takes no parameters", reason: None }
-            POST /v1/workers/{worker}/heartbeat?status=HEALTHY: fine
         "#]].assert_eq(&output);
     }
 }

@@ -158,7 +158,7 @@ pub struct Task {
 }
 
 /// A machine that runs jobs.
-#[derive(Clone, Debug, Default, Serialize, ToSchema)]
+#[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct Worker {
     pub worker_id: String,
     pub name: String,
@@ -166,7 +166,7 @@ pub struct Worker {
     pub ip_address: String,
     /// Worker health in the terms of DRIGS 0.1: HEALTHY, DEGRADED, UNAVAILABLE or OFFLINE.
     pub status: String,
-    /// Worker state: READY, UNWELL (unhealthy), DRAINING, DRAINED, SILENT (unreachable), or REST_ONLY for a DRIGS 0.1 agent.
+    /// Worker state: READY, UNWELL (unhealthy), DRAINING, DRAINED, SILENT (unreachable).
     pub state: String,
     /// The worker's `state` with two values renamed: UNHEALTHY instead of UNWELL, and UNREACHABLE instead of SILENT.
     pub condition: String,

@@ -5,7 +5,7 @@ use std::{net::IpAddr, sync::Arc};
 use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{Problem, legacy_agents::LegacyAgents};
+use super::Problem;
 use drigs_client::api::ErrorKind;
 use drigs_client::rpc::admit::Admit;
 use drigs_core::model::UserName;
@@ -35,7 +35,6 @@ pub trait Backend: Admit {
 #[debug("AppState {{ .. }}")]
 pub struct AppState {
     pub entrance: Arc<dyn Backend>,
-    pub(super) legacy_agents: LegacyAgents,
     requests: Arc<Semaphore>,
     watchers: Arc<Semaphore>,
     transfers: Arc<Semaphore>,
@@ -52,7 +51,6 @@ impl AppState {
     pub fn new(entrance: Arc<dyn Backend>) -> AppState {
         AppState {
             entrance,
-            legacy_agents: LegacyAgents::default(),
             requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
             watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
             transfers: Arc::new(Semaphore::new(MAX_TRANSFERS)),
