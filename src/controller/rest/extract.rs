@@ -11,7 +11,7 @@ use axum::{
 use serde::de::DeserializeOwned;
 
 use self::names::Unique;
-use super::{AppState, Origin, Problem, responses::now};
+use super::{AppState, Problem, responses::now};
 use drigs_client::api::{Api, ErrorKind, MAX_PAGE_SIZE, Method, TargetRef, write_key};
 use drigs_client::rpc::{auth, peer::Peer};
 use drigs_client::spec;
@@ -83,7 +83,7 @@ impl Payload {
 pub(crate) fn peer(parts: &Parts) -> Peer {
     let connection = match parts.extensions.get::<ConnectInfo<Peer>>() {
         Some(ConnectInfo(peer)) => *peer,
-        None => Peer::from(parts.extensions.get().map(|ConnectInfo(Origin(address))| *address)),
+        None => Peer::default(),
     };
     Peer { cross_origin: is_cross_origin(&parts.headers, connection.address), ..connection }
         .without_proxy_uid(|name| parts.headers.contains_key(name))

@@ -52,7 +52,7 @@ pub(crate) use self::extract::{credential, peer};
 use self::parameters::Parameters;
 pub use self::problem::Problem;
 pub(crate) use self::services::{GatewaySignIn, ServiceSession};
-pub use self::state::{AppState, Backend, Origin, RaftStatus};
+pub use self::state::{AppState, Backend, RaftStatus};
 use drigs_client::api::ErrorKind;
 use drigs_client::api::write_key;
 

@@ -1,6 +1,6 @@
 //! The state that all HTTP handlers share, and their interface to the controller.
 
-use std::{net::IpAddr, sync::Arc};
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -18,11 +18,6 @@ pub struct RaftStatus {
     pub term: u64,
     pub applied: Option<u64>,
 }
-
-/// The client's IP address, attached to an HTTP request by a server that knows nothing else about the client. The controller's own
-/// server attaches a [`drigs_client::rpc::peer::Peer`] instead, which can also hold a local client's uid.
-#[derive(Clone, Copy, Debug)]
-pub struct Origin(pub IpAddr);
 
 /// The interface through which HTTP handlers use the controller: to authenticate callers and to read its Raft status.
 pub trait Backend: Admit {
