@@ -312,7 +312,7 @@ class WorkerInfo:
     ip_address: str | None
     name: str = ""
     status: DeviceState = DeviceState.HEALTHY
-    state: str = ""
+    condition: str = ""
     reason: str | None = None
     version: str | None = None
     total_cpus: float = 1
@@ -326,6 +326,11 @@ class WorkerInfo:
     registered_at: datetime | None = None
     last_heartbeat: datetime | None = None
     devices: list[ComputeDevice] = field(default_factory=list)
+
+    @property
+    def state(self) -> str:
+        """The worker's `condition`, under the name that the command line uses."""
+        return self.condition
 
 
 @dataclass(frozen=True)

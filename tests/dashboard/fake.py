@@ -103,13 +103,13 @@ class Cluster:
         for number, (name, gpus, _, _) in enumerate(MACHINES):
             used = sum(bool(gpu["held_by"]) for gpu in self.gpus if gpu["worker"] == name)
             workers.append({
-                "worker_id": f"w{number + 1}", "name": name, "hostname": name, "ip_address": f"10.0.0.{number + 10}", "status": "HEALTHY", "state": "READY",
+                "worker_id": f"w{number + 1}", "name": name, "hostname": name, "ip_address": f"10.0.0.{number + 10}", "status": "HEALTHY", "condition": "READY",
                 "reason": None, "version": "0.2.0", "total_cpus": gpus * 16, "cpus_used": used * 8, "total_memory_bytes": gpus * 128 * GIB,
                 "memory_used": used * 32 * GIB, "gpus": gpus, "gpus_used": used, "running": used, "labels": {"rack": "b2"} if gpus == 8 else {},
                 "ephemeral": False, "registered_at": stamp(900_000), "last_heartbeat": stamp(1), "devices": [],
             })
-        workers[4].update(status="OFFLINE", state="SILENT", reason="nothing was heard for 4m", last_heartbeat=stamp(240))
-        workers[3].update(status="DEGRADED", state="DRAINING", reason="new fans")
+        workers[4].update(status="OFFLINE", condition="UNREACHABLE", reason="nothing was heard for 4m", last_heartbeat=stamp(240))
+        workers[3].update(status="DEGRADED", condition="DRAINING", reason="new fans")
         return workers
 
     def status(self):
@@ -193,7 +193,7 @@ class Handler(BaseHTTPRequestHandler):
                  "/v1/queues": lambda: [{"name": name, "priority": priority, "weight": 1, "max_gpus": limit, "guaranteed_gpus": 0, "open": True, "waiting_jobs": 9, "active_tasks": 3}
                                         for name, priority, limit in [("default", 0, None), ("night", 0, 8), ("urgent", 10, None)]],
                  "/v1/usage": lambda: {"rows": [{"name": "ada", "attempts": 12, "gpu_hours_asked": 103.4, "gpu_hours_measured": 100.0, "gpu_hours_used": 61.0, "gpu_hours_wasted": 2.5, "gpu_hours_waited": 10.0, "cpu_hours": 400.0}]},
-                 "/v1/policy": lambda: {"policy": {"order": "priority", "placement": "best-fit", "ageing": 3_600_000, "preemptions": 2}, "users": {}, "bookings": {}}}
+                 "/v1/policy": lambda: {"policy": {"order": "priority", "placement": "best-fit", "ageing_interval": "3600s", "preemptions": 2}, "users": {}, "reservations": {}}}
         if url.path in known:
             return self.json(known[url.path]())
         if url.path == "/v1/jobs":

@@ -188,7 +188,7 @@ class Page(unittest.TestCase):
         self.cluster.change()
         # The page reads GPUs and workers in separate requests, so it could show the new worker with the old GPUs.
         self.page.wait("""!document.querySelector('.tank.held[title*=" of desk,"]')""")
-        self.cluster.workers[3].update(state="DRAINED")
+        self.cluster.workers[3].update(condition="DRAINED")
         self.cluster.change()
         self.page.sees("desk, drained")
         told = self.page.run("[...document.querySelectorAll('.tank.closed')].map((it) => it.title).filter((it) => it.includes(' of desk,'))")
@@ -203,8 +203,8 @@ class Page(unittest.TestCase):
         self.page.sees(f"ada's {fake.HOSTILE} since")
 
     def test_worker_states_have_their_standard_names(self):
-        for state, name in {"SILENT": "unreachable", "UNWELL": "unhealthy"}.items():
-            self.cluster.workers[3].update(state=state)
+        for state, name in {"UNREACHABLE": "unreachable", "UNHEALTHY": "unhealthy"}.items():
+            self.cluster.workers[3].update(condition=state)
             self.cluster.change()
             self.page.sees(f"desk, {name}")
 
@@ -241,14 +241,14 @@ class Page(unittest.TestCase):
     def test_an_unreachable_worker_has_one_heartbeat_age(self) -> None:
         self.cluster.workers[4].update(reason="no heartbeat for 17m48s", last_heartbeat=fake.stamp(480))
         self.open("workers")
-        row = self.page.run("document.querySelector('tr:has(.silent)').innerText")
+        row = self.page.run("document.querySelector('tr:has(.unreachable)').innerText")
         self.assertIn("17m48s", row)
         self.assertNotIn("ago", row)
 
     def test_a_machine_has_one_row_for_its_controller_and_worker(self) -> None:
         cluster = self.cluster.members()
         cluster["members"][1]["address"] = "[fd00::2]:7070"
-        workers = {name: {"name": name, "ip_address": ip, "state": "READY"} for name, ip in [("ctl1", "10.0.0.1"), ("b", "fd00::2"), ("c", "10.0.0.4")]}
+        workers = {name: {"name": name, "ip_address": ip, "condition": "READY"} for name, ip in [("ctl1", "10.0.0.1"), ("b", "fd00::2"), ("c", "10.0.0.4")]}
         self.cluster.responses["/v1/cluster"] = {**cluster, "workers": workers}
         self.open("cluster")
         rows = self.page.run("[...document.querySelectorAll('[aria-label=Machines] tbody tr')].map((it) => it.innerText)")

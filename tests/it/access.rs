@@ -422,5 +422,5 @@ fn a_joined_worker_no_longer_needs_its_join_token() {
     let tokens = lab.wait(lab.client.tokens(LINEARIZABLE)).unwrap();
     let [own] = &tokens[..] else { panic!("{tokens:?}") };
     lab.run_ok(&["token", "delete", own.name.as_str()]);
-    wait_until("the worker is unreachable", || has_status(&lab, "SILENT"));
+    wait_until("the worker is unreachable", || has_status(&lab, "UNREACHABLE"));
 }

@@ -56,7 +56,7 @@ fn a_terminating_worker_checkpoints_and_requeues_its_jobs() {
     wait_until("there is a checkpoint", || checkpoint_count(&dir) > 0);
     let first = lab.task(job, 0).worker_names[0].clone();
     signal(lab.pid(&first), "USR1");
-    wait_until("the worker is unhealthy", || lab.worker(&first).status == "UNWELL");
+    wait_until("the worker is unhealthy", || lab.worker(&first).status == "UNHEALTHY");
     assert_eq!(
         lab.worker(&first).reason.as_deref(),
         Some("the machine is about to terminate (it received a termination notice)")

@@ -277,7 +277,7 @@ fn json_and_yaml_output_have_the_same_keys() {
         (&["jobs", "-a"], &["job_id", "name", "user", "queue", "status", "reason", "tasks"]),
         (&["inspect", &job], &["job_id", "status", "spec", "task_list"]),
         (&["explain", &job], &["target", "state", "reason", "ended", "lines", "ahead"]),
-        (&["workers"], &["worker_id", "name", "status", "cpus", "cpus_used", "gpus", "labels"]),
+        (&["workers"], &["worker_id", "name", "state", "cpus", "cpus_used", "gpus", "labels"]),
         (&["gpus"], &["worker", "device_id", "uuid", "model_name", "held_by"]),
         (&["queue", "list"], &["name"]),
         (&["status"], &["cluster_id", "leader", "workers", "workers_ready", "tasks"]),
@@ -350,7 +350,7 @@ fn workers_can_be_drained_resumed_and_forgotten() {
     let status = |name: &str| {
         let all = user.json(&["workers"]);
         let all = all.as_array().expect("a list").clone();
-        all.into_iter().find(|row| row["name"] == name).map(|row| row["status"].clone())
+        all.into_iter().find(|row| row["name"] == name).map(|row| row["state"].clone())
     };
     let dir = user.path("extra");
     let token = user.write("token", &user.lab.token);

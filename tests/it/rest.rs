@@ -212,7 +212,7 @@ fn events_and_usage_are_served_by_every_controller() {
         (&usage["rows"][0]["name"], &usage["rows"][0]["attempts"]),
         (&json!("told"), &json!(1))
     );
-    assert_eq!(usage["unheard"], json!([]));
+    assert_eq!(usage["unreachable"], json!([]));
 }
 
 #[test]
@@ -311,13 +311,13 @@ fn errors_have_a_one_line_detail() {
 }
 
 #[test]
-fn a_workers_condition_is_the_standard_name_of_its_state() {
+fn a_worker_has_a_condition_and_the_status_of_the_published_client() {
     let mut lab = Lab::start(&["--workers", "1", "--lease", "4s"]);
     let worker = |lab: &Lab| call(lab, 1, "GET", "/v1/workers", "").json()[0].clone();
     assert_eq!(worker(&lab)["condition"], "READY");
     lab.kill("worker-1");
-    wait_until("the lease has expired", || worker(&lab)["state"] == "SILENT");
-    assert_eq!(worker(&lab)["condition"], "UNREACHABLE");
+    wait_until("the lease has expired", || worker(&lab)["condition"] == "UNREACHABLE");
+    assert_eq!((&worker(&lab)["status"], worker(&lab).get("state")), (&json!("OFFLINE"), None));
 }
 
 #[test]

@@ -368,7 +368,7 @@ fn jobs_avoid_a_worker_while_its_disk_is_full() {
     }
     let unhealthy = lab.worker("worker-1");
     let reason = unhealthy.reason.unwrap_or_default();
-    assert_eq!(unhealthy.status, "UNWELL", "{reason}");
+    assert_eq!(unhealthy.status, "UNHEALTHY", "{reason}");
     assert!(reason.contains("No space left") && reason.contains("worker-1"), "{reason}");
     let printed = text(&lab.drigs(&["worker", "drain", "worker-2"]));
     let waits = lab.submit(shell("waits", "true"));

@@ -75,7 +75,7 @@ fn a_failing_prolog_marks_the_worker_unhealthy_and_requeues_the_job() {
     let job = lab.submit(CustomWorker::job("patient", "exit 0"));
     wait_until("the worker reports the prolog failure", || {
         let worker = lab.worker("owned");
-        worker.status == "UNWELL" && worker.reason.is_some_and(|it| it.contains("GPU 3 is gone"))
+        worker.status == "UNHEALTHY" && worker.reason.is_some_and(|it| it.contains("GPU 3 is gone"))
     });
     assert!(!lab.job(job).job.status.is_final());
     fs::remove_file(&marker).unwrap();

@@ -25,7 +25,7 @@ class BrokenWorkers(ClusterTest):
         return next(it for it in self.cluster.json("workers") if it["name"] == worker.name)
 
     def wait_for_status(self, worker, status):
-        return wait_for(f"{worker.name} to be {status}", lambda: (view := self.view(worker))["status"] == status and view)
+        return wait_for(f"{worker.name} to be {status}", lambda: (view := self.view(worker))["state"] == status and view)
 
     def test_jobs_on_a_read_only_disk_finish_and_obey_a_new_leader(self):
         """kubernetes/kubernetes#99126: a node with a read-only disk stayed ready."""
@@ -37,7 +37,7 @@ class BrokenWorkers(ClusterTest):
             cluster.wait_for_output(job, "started")
         cancelled, shortened, failing = jobs
         make_read_only(disk)
-        self.assertIn("Read-only file system", self.wait_for_status(worker, "UNWELL")["reason"])
+        self.assertIn("Read-only file system", self.wait_for_status(worker, "UNHEALTHY")["reason"])
         cluster.drigs("cluster", "transfer-leader")
 
         cluster.drigs("cancel", cancelled)
@@ -59,7 +59,7 @@ class BrokenWorkers(ClusterTest):
         """kubernetes/kubernetes#73224: a node stayed ready after its disk had stopped working."""
         worker, disk = self.add_worker_on_disk()
         with hung(disk):
-            self.assertIn("hangs", self.wait_for_status(worker, "UNWELL")["reason"])
+            self.assertIn("hangs", self.wait_for_status(worker, "UNHEALTHY")["reason"])
         self.wait_for_status(worker, "READY")
         self.cluster.wait_for_state(self.cluster.submit("-l", f"worker={worker.name}", "--", "true"), "COMPLETED")
 
@@ -71,7 +71,7 @@ class BrokenWorkers(ClusterTest):
         self.addCleanup(worker.destroy)
         self.cluster.wait_for_worker(worker)
         worker.shell(f"cat /dev/zero >{worker.data}/filler 2>/dev/null || true")
-        self.assertRegex(self.wait_for_status(worker, "UNWELL")["reason"], "No space left|free, and jobs need")
+        self.assertRegex(self.wait_for_status(worker, "UNHEALTHY")["reason"], "No space left|free, and jobs need")
         worker.shell(f"rm {worker.data}/filler")
         self.wait_for_status(worker, "READY")
 

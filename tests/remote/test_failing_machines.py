@@ -93,7 +93,7 @@ class FailingMachines(ClusterTest):
     def test_job_pauses_and_moves_when_the_disk_hangs(self) -> None:
         self.hung.wait_for_ticks(2)
         self.hang.close()
-        wait_for("the worker to recover", lambda: self.hung.view()["status"] == "READY")
+        wait_for("the worker to recover", lambda: self.hung.view()["state"] == "READY")
         wait_for("the paused attempt to be killed", lambda: not has_job_processes(self.hung.worker))
         self.finish(self.hung, [1, 2])
 
@@ -101,7 +101,7 @@ class FailingMachines(ClusterTest):
         # Only the passing of the whole lease shows that the worker still renews it.
         time.sleep(max(0, self.lease_expiry - time.monotonic()))
         self.read_only.wait_for_ticks(1)
-        wait_for("the worker to be unhealthy", lambda: self.read_only.view()["status"] == "UNWELL")
+        wait_for("the worker to be unhealthy", lambda: self.read_only.view()["state"] == "UNHEALTHY")
         self.assertIn("read-only", self.read_only.view()["reason"].lower())
         job = self.cluster.submit("-l", self.read_only.label, "--", "sh", "-c", "echo $DRIGS_WORKER_ID")
         self.cluster.wait_for_state(job, "COMPLETED")

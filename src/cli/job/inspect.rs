@@ -371,7 +371,7 @@ fn worker(worker: &WorkerView, screen: &Screen<'_>) -> String {
     };
     line("Worker", format!("{} ({})", worker.worker_id, worker.name));
     line("State", worker.status.clone());
-    line("Reason", joined(workers::reason(worker).lines()));
+    line("Reason", joined(worker.reason.as_deref().unwrap_or_default().lines()));
     line("Address", worker.address.clone());
     line("Version", worker.version.clone());
     line("Supports", worker.capabilities.to_string());

@@ -120,7 +120,7 @@ async fn has_started(client: &Client, workers: usize) -> Result<bool, ApiError> 
     let cluster = client.cluster().await?;
     let supported = cluster.members.iter().map(|member| member.feature_level).min().flatten();
     let is_ready = |worker: &&WorkerView| {
-        matches!(worker.status.as_str(), "READY" | "UNWELL")
+        matches!(worker.status.as_str(), "READY" | "UNHEALTHY")
             && worker.confinement.is_some()
             && (cluster.feature_level < REMOTE_LEVEL || worker.capabilities != Capabilities::NONE)
     };

@@ -88,7 +88,7 @@ fn table(workers: &[WorkerView], screen: &Screen<'_>) -> String {
         .column(">MEMORY", |worker| format!("{}/{}", worker.memory_used, worker.memory))
         .column(">GPUS", |worker| format!("{}/{}", worker.gpus_used, worker.gpus))
         .column(">RUNNING", |worker| worker.running)
-        .column("~REASON", reason)
+        .column("~REASON", |worker| worker.reason.clone().unwrap_or_default())
         .when(screen.is_wide())
         .column("ADDRESS", |worker| &worker.address)
         .column(">HEARD", |worker| Cell::optional(worker.heard_ms_ago.map(ago)))
@@ -96,15 +96,6 @@ fn table(workers: &[WorkerView], screen: &Screen<'_>) -> String {
         .column("ENFORCES", |worker| Cell::optional(worker.confinement.as_ref().map(limits)))
         .column("LABELS", |worker| labels(&worker.labels).join(","))
         .draw(screen)
-}
-
-/// Returns the text that tells the user why a worker is not ready.
-///
-/// The status names `SILENT` and `UNWELL` are unclear, but are kept because scripts written for DRIGS 0.2 depend on them. For these
-/// two, the text therefore starts with the usual term: `unreachable` or `unhealthy`.
-pub fn reason(worker: &WorkerView) -> String {
-    let state = (worker.state() != worker.status).then(|| worker.state().to_lowercase());
-    state.into_iter().chain(worker.reason.clone()).collect::<Vec<_>>().join(": ")
 }
 
 pub fn labels(labels: &BTreeMap<String, String>) -> Vec<String> {
@@ -176,7 +167,7 @@ async fn wait_until_drained(name: &str, session: &mut Session<'_>) -> Result<(),
                 "{name} was removed while draining; see `drigs events --worker {name}`"
             )));
         };
-        if worker.state() == "READY" {
+        if worker.status == "READY" {
             return Err(Failure::failed(format!(
                 "{name} was resumed while draining; see `drigs events --worker {name}`"
             )));
@@ -184,7 +175,7 @@ async fn wait_until_drained(name: &str, session: &mut Session<'_>) -> Result<(),
         if worker.running == 0 {
             return Ok(());
         }
-        let (tasks, state) = (counted(worker.running, "task"), worker.state().to_lowercase());
+        let (tasks, state) = (counted(worker.running, "task"), worker.status.to_lowercase());
         let progress = format!("waiting for {tasks} on {name}, which is {state}");
         if progress != shown {
             session.screen.note(&progress);

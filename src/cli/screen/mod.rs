@@ -59,7 +59,7 @@ impl Screen<'_> {
             },
             Format::Yaml => serde_saphyr::to_string(&json::to_value(view))
                 .map_err(|error| Failure::failed(format!("cannot write YAML: {error}")))?,
-            Format::Csv => csv::text(&json::to_released_value(view), self.header),
+            Format::Csv => csv::text(&json::to_csv_value(view), self.header),
         };
         self.print(&text)
     }

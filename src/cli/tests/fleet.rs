@@ -3,7 +3,6 @@
 use std::io;
 
 use super::*;
-use drigs_client::api::{Api as _, Consistency};
 
 #[test]
 fn worker_and_gpu_commands() {
@@ -54,17 +53,11 @@ fn worker_and_gpu_commands() {
             [
               {
                 "address": "10.0.0.5",
-                "confinement": {
-                  "cpus": true,
-                  "how": "control groups",
-                  "memory": true
-                },
                 "cpus": 64,
                 "cpus_used": 1.5,
                 "ephemeral": false,
                 "gpus": 8,
                 "gpus_used": 1,
-                "heard_ms_ago": 1200,
                 "isolation": {
                   "cpus": true,
                   "how": "control groups",
@@ -81,23 +74,16 @@ fn worker_and_gpu_commands() {
                 "registered_at": "2026-01-30T08:13:20.000Z",
                 "running": 1,
                 "state": "READY",
-                "status": "READY",
                 "version": "0.2.0",
                 "worker_id": "w1"
               },
               {
                 "address": "10.0.0.5",
-                "confinement": {
-                  "cpus": true,
-                  "how": "control groups",
-                  "memory": false
-                },
                 "cpus": 64,
                 "cpus_used": 1.5,
                 "ephemeral": false,
                 "gpus": 8,
                 "gpus_used": 1,
-                "heard_ms_ago": 1200,
                 "isolation": {
                   "cpus": true,
                   "how": "control groups",
@@ -114,7 +100,6 @@ fn worker_and_gpu_commands() {
                 "registered_at": "2026-01-30T08:13:20.000Z",
                 "running": 1,
                 "state": "DRAINING",
-                "status": "DRAINING",
                 "version": "0.2.0",
                 "worker_id": "w2"
               }
@@ -322,7 +307,6 @@ fn cluster_policy_and_queue_commands() {
         "policy set drf --preemptions 0 -o json",
         expect![[r#"
             {
-              "ageing": null,
               "ageing_interval": null,
               "order": "drf",
               "placement": "best-fit",
@@ -647,17 +631,4 @@ fn token_create_sends_only_the_hash() {
     assert_eq!(text.lines().skip(1).collect::<Vec<_>>(), [note]);
     let calls = fake.calls.lock().unwrap().join("\n");
     assert!(!calls.contains(token) && calls.contains("Create"), "{calls}");
-}
-
-#[tokio::test]
-async fn worker_reason_starts_with_the_standard_state() {
-    let mut worker = Fake::default().workers(Consistency::Stale).await.unwrap().remove(0);
-    for (status, reason, expected) in [
-        ("SILENT", None, "unreachable"),
-        ("UNWELL", Some("disk full"), "unhealthy: disk full"),
-        ("DRAINED", Some("fans"), "fans"),
-    ] {
-        (worker.status, worker.reason) = (status.to_owned(), reason.map(str::to_owned));
-        assert_eq!(crate::monitor::workers::reason(&worker), expected);
-    }
 }

@@ -91,7 +91,6 @@ fn usage_reports() {
                 "gpu_hours_waited": 251.0,
                 "gpu_hours_wasted": 12.55
               },
-              "unheard": [],
               "unreachable": [],
               "until_at": "2026-01-31T12:00:00.000Z"
             }

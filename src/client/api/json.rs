@@ -5,17 +5,17 @@
 use serde::{Serialize, Serializer, ser};
 use serde_json::{Error, Map, Value};
 
-use super::{results::number, views::worker_state};
+use super::results::number;
 
 /// Converts an API response to user-facing JSON.
 pub fn to_value(view: &impl Serialize) -> Value {
-    view.serialize(Format { standard_keys: true }).expect("serializing a view cannot fail")
+    view.serialize(Format { is_csv: false }).expect("serializing a view cannot fail")
 }
 
-/// Converts an API response to JSON without the duplicate fields that [`to_value`] adds as aliases, such as `reservations` for
-/// `bookings`. Use it for CSV, where extra fields would shift the columns that scripts rely on.
-pub fn to_released_value(view: &impl Serialize) -> Value {
-    view.serialize(Format { standard_keys: false }).expect("serializing a view cannot fail")
+/// Converts an API response to the value from which CSV is written. Scripts rely on the names and the order of the columns, so
+/// fields keep their Rust names, and the newer ones are left out.
+pub fn to_csv_value(view: &impl Serialize) -> Value {
+    view.serialize(Format { is_csv: true }).expect("serializing a view cannot fail")
 }
 
 /// Formats milliseconds since the Unix epoch as RFC 3339, or as a number if they are out of range.
@@ -41,35 +41,31 @@ fn with_unit(newtype: &str, value: Value) -> Value {
     }
 }
 
-/// Returns the name and value of the alias to add for a JSON field, or `None` if the field has no alias.
-///
-/// Some fields have an unconventional name or format that existing clients depend on. The output keeps such a field and adds a
-/// conventional copy: for example, `bookings` is repeated as `reservations`.
-fn standard_field(of_struct: &str, key: &str, value: &Value) -> Option<(&'static str, Value)> {
-    Some(match (of_struct, key) {
-        ("Rules", "bookings") => ("reservations", value.clone()),
-        ("Reservation", "from") => ("starts_at", with_unit("Timestamp", value.clone())),
-        ("Reservation", "until") => ("ends_at", with_unit("Timestamp", value.clone())),
-        ("Policy", "ageing") => ("ageing_interval", with_unit("Millis", value.clone())),
-        ("TaskView", "results") => {
-            let texts = value["values"].as_object().into_iter().flatten();
-            let numbers = texts.filter_map(|(name, it)| Some((name, number(it.as_str()?)?)));
-            ("numbers", numbers.collect())
-        }
-        ("UsageReport", "unheard") => ("unreachable", value.clone()),
-        ("WorkerView", "confinement") => ("isolation", value.clone()),
-        ("WorkerView" | "MachineWorker", "heard_ms_ago") => {
-            ("last_heartbeat_ms_ago", value.clone())
-        }
-        ("WorkerView", "status") => ("state", worker_state(value.as_str()?).into()),
-        _ => return None,
-    })
+/// Returns a field's key and value in JSON. They differ from those in stored data and CSV, which cannot change.
+fn json_field(of_struct: &str, key: Name, value: Value) -> (Name, Value) {
+    match (of_struct, key) {
+        ("Rules", "bookings") => ("reservations", value),
+        ("Reservation", "from") => ("starts_at", with_unit("Timestamp", value)),
+        ("Reservation", "until") => ("ends_at", with_unit("Timestamp", value)),
+        ("Policy", "ageing") => ("ageing_interval", with_unit("Millis", value)),
+        ("UsageReport", "unheard") => ("unreachable", value),
+        ("WorkerView", "confinement") => ("isolation", value),
+        ("WorkerView" | "MachineWorker", "heard_ms_ago") => ("last_heartbeat_ms_ago", value),
+        ("WorkerView", "status") => ("state", value),
+        _ => (key, value),
+    }
 }
 
-/// A JSON serializer like that of [`serde_json::to_value`], which also formats values with units and can add alias fields.
+/// Returns those of a task's results that are numbers, as JSON numbers.
+fn numbers(results: &Value) -> Value {
+    let texts = results["values"].as_object().into_iter().flatten();
+    texts.filter_map(|(name, it)| Some((name, number(it.as_str()?)?))).collect()
+}
+
+/// A JSON serializer like that of [`serde_json::to_value`], which also formats values with units.
 #[derive(Clone, Copy)]
 struct Format {
-    standard_keys: bool,
+    is_csv: bool,
 }
 
 /// An array or object that is being serialized.
@@ -165,20 +161,17 @@ impl Compound {
     }
 
     fn set_field(&mut self, key: Name, value: Value) {
-        let is_added = matches!(
-            (self.type_name, key),
-            ("TaskView", "parameters" | "results")
-                | ("StatusView", "problems")
-                | ("GpuView", "foreign_programs")
-        );
-        if is_added && !self.format.standard_keys {
-            return;
-        }
-        if self.format.standard_keys
-            && let Some((key, value)) = standard_field(self.type_name, key, &value)
-        {
-            self.fields.insert(key.to_owned(), value);
-        }
+        let (key, value) = match (self.format.is_csv, self.type_name, key) {
+            (true, "TaskView", "parameters" | "results")
+            | (true, "StatusView", "problems")
+            | (true, "GpuView", "foreign_programs") => return,
+            (true, ..) => (key, value),
+            (false, "TaskView", "results") => {
+                self.fields.insert(String::from("numbers"), numbers(&value));
+                (key, value)
+            }
+            (false, of_struct, _) => json_field(of_struct, key, value),
+        };
         self.fields.insert(key.to_owned(), value);
     }
 }
@@ -216,7 +209,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::{api::WorkerView, rpc::samples};
+    use crate::rpc::samples;
     use drigs_core::model::{JobSpec, LostAfter, MilliCpus, Millis, Timestamp};
 
     #[test]
@@ -248,20 +241,23 @@ mod tests {
     }
 
     #[test]
-    fn standard_keys_appear_beside_released_keys() {
-        let rules = to_value(&samples::rules());
-        assert_eq!(to_released_value(&samples::rules()), json!(samples::rules()));
-        assert_eq!(rules["reservations"], rules["bookings"]);
-        assert_eq!(rules["bookings"]["demo"]["from"], 5);
-        assert_eq!(rules["bookings"]["demo"]["starts_at"], "1970-01-01T00:00:00.005Z");
-        assert_eq!(rules["bookings"]["demo"]["ends_at"], "1970-01-01T00:00:00.006Z");
-        assert_eq!(rules["policy"]["ageing_interval"], "5ms");
-        assert_eq!(to_value(&samples::usage())["unreachable"], json!([6, 7]));
-        for (status, state) in [("SILENT", "UNREACHABLE"), ("UNWELL", "UNHEALTHY")] {
-            let worker = to_value(&WorkerView { status: status.into(), ..samples::worker() });
-            assert_eq!([&worker["status"], &worker["state"]], [status, state]);
-            assert_eq!(worker["isolation"], worker["confinement"]);
-            assert_eq!(worker["last_heartbeat_ms_ago"], 8);
+    fn json_has_only_the_standard_keys_and_csv_keeps_its_headers() {
+        #[track_caller]
+        fn check(view: &impl Serialize, json_path: &str, csv_path: &str, expected: Value) {
+            let (json, csv) = (to_value(view), to_csv_value(view));
+            assert_eq!((json.pointer(json_path), json.pointer(csv_path)), (Some(&expected), None));
+            assert!(csv.pointer(csv_path).is_some() && csv.pointer(json_path).is_none(), "{csv}");
         }
+        let (rules, worker) = (samples::rules(), samples::worker());
+        let reservation = &rules.bookings["demo"];
+        assert_eq!(to_csv_value(&rules), json!(rules));
+        check(&rules, "/reservations/demo", "/bookings", to_value(reservation));
+        check(reservation, "/starts_at", "/from", json!("1970-01-01T00:00:00.005Z"));
+        check(reservation, "/ends_at", "/until", json!("1970-01-01T00:00:00.006Z"));
+        check(&rules.policy, "/ageing_interval", "/ageing", json!("5ms"));
+        check(&samples::usage(), "/unreachable", "/unheard", json!([6, 7]));
+        check(&worker, "/state", "/status", json!("DRAINING"));
+        check(&worker, "/isolation", "/confinement", json!(worker.confinement));
+        check(&worker, "/last_heartbeat_ms_ago", "/heard_ms_ago", json!(8));
     }
 }

@@ -180,8 +180,7 @@ pub struct WorkerView {
     /// controller is too old to report it.
     #[serde(skip)]
     pub node_address: String,
-    /// The worker's status: READY, UNWELL (unhealthy: cannot start jobs), DRAINING (tasks are still running), DRAINED or SILENT
-    /// (unreachable).
+    /// READY, UNHEALTHY (cannot start jobs), DRAINING (tasks are still running), DRAINED or UNREACHABLE.
     pub status: String,
     /// The reason why the worker is not READY, and any warnings about it.
     pub reason: Option<String>,
@@ -206,22 +205,6 @@ pub struct WorkerView {
     /// `None` if the worker is not connected to the answering controller, or either is too old to report it.
     #[serde(skip)]
     pub host: Option<drigs_core::model::HostStatus>,
-}
-
-impl WorkerView {
-    /// Returns the worker's status in conventional terms. The `status` field keeps the names SILENT and UNWELL for existing
-    /// clients; this method returns UNREACHABLE and UNHEALTHY for them.
-    pub fn state(&self) -> &str {
-        worker_state(&self.status)
-    }
-}
-
-pub(super) fn worker_state(status: &str) -> &str {
-    match status {
-        "SILENT" => "UNREACHABLE",
-        "UNWELL" => "UNHEALTHY",
-        other => other,
-    }
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -302,9 +302,9 @@ pub fn worker(
     });
     let live = sessions.live(id);
     // A worker whose disk hangs stays connected, but stops its heartbeats.
-    let is_connected = status == "READY" || (status == "SILENT" && live.is_some());
+    let is_connected = status == "READY" || (status == "UNREACHABLE" && live.is_some());
     match (unwell, &mut reason) {
-        (Some(cause), _) if is_connected => (status, reason) = ("UNWELL", Some(cause.clone())),
+        (Some(cause), _) if is_connected => (status, reason) = ("UNHEALTHY", Some(cause.clone())),
         (Some(cause), Some(reason)) => *reason += &format!("; {cause}"),
         _ => {}
     }
@@ -365,7 +365,7 @@ fn worker_status(
     match (&row.link, &row.mode) {
         (Link::Silent { since }, _) => {
             let silence = Millis(now.since(*since).0 + lease.0);
-            ("SILENT", Some(format!("no heartbeat for {silence}")))
+            ("UNREACHABLE", Some(format!("no heartbeat for {silence}")))
         }
         (Link::Connected, Mode::Draining { reason, .. }) if running > 0 => {
             ("DRAINING", Some(reason.clone()))

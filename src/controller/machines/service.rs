@@ -129,9 +129,9 @@ impl MachineService {
             let id = self.worker_id(view.report.machine);
             let worker = workers.iter().find(|it| Some(&it.worker_id) == id.as_ref());
             view.worker = worker.map(|it| MachineWorker {
-                heard_ms_ago: it.heard_ms_ago.filter(|_| it.state() != "UNREACHABLE"),
+                heard_ms_ago: it.heard_ms_ago.filter(|_| it.status != "UNREACHABLE"),
                 running: it.running,
-                fault: it.reason.clone().filter(|_| it.state() == "UNHEALTHY"),
+                fault: it.reason.clone().filter(|_| it.status == "UNHEALTHY"),
             });
             // Two machines that join at once both pass the check of their name.
             let MachineReport { name, leaving, .. } = &view.report;

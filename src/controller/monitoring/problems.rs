@@ -32,7 +32,7 @@ pub fn list(
     let mut running = lab.map_or_else(Vec::new, Autopilot::rivals);
     running.extend(problems.iter().filter(is_running).filter_map(|it| it.machine.clone()));
     let is_explained = |it: &WorkerView| {
-        explained.contains(&it.name) || it.state() == "UNREACHABLE" && running.contains(&it.name)
+        explained.contains(&it.name) || it.status == "UNREACHABLE" && running.contains(&it.name)
     };
     problems.extend(workers.iter().filter(|it| !is_explained(it)).filter_map(of_worker));
     problems.extend(gpus.iter().filter(|it| it.state == "QUARANTINED").map(of_gpu));
@@ -46,7 +46,7 @@ fn of_controller(Member { id, address, .. }: &Member) -> Problem {
 }
 
 fn of_worker(worker: &WorkerView) -> Option<Problem> {
-    let (name, state) = (&worker.name, worker.state());
+    let (name, state) = (&worker.name, worker.status.as_str());
     let remedy = match state {
         "UNREACHABLE" => start_or_forget(name),
         "UNHEALTHY" => String::from("remove the cause; the worker then recovers by itself"),

@@ -166,9 +166,7 @@ pub struct Worker {
     pub ip_address: String,
     /// Worker health in the terms of DRIGS 0.1: HEALTHY, DEGRADED, UNAVAILABLE or OFFLINE.
     pub status: String,
-    /// Worker state: READY, UNWELL (unhealthy), DRAINING, DRAINED, SILENT (unreachable).
-    pub state: String,
-    /// The worker's `state` with two values renamed: UNHEALTHY instead of UNWELL, and UNREACHABLE instead of SILENT.
+    /// READY, UNHEALTHY (cannot start jobs), DRAINING, DRAINED or UNREACHABLE.
     pub condition: String,
     /// Reason why the worker is not READY.
     pub reason: Option<String>,
@@ -392,8 +390,7 @@ impl Worker {
             hostname: view.name.clone(),
             ip_address: ip.trim_matches(['[', ']']).to_owned(),
             status: health(&view.status).to_owned(),
-            condition: view.state().to_owned(),
-            state: view.status,
+            condition: view.status,
             worker_id: view.worker_id,
             name: view.name,
             reason: view.reason,
@@ -419,7 +416,7 @@ impl Worker {
 fn health(state: &str) -> &'static str {
     match state {
         "READY" => "HEALTHY",
-        "UNWELL" | "DRAINING" => "DEGRADED",
+        "UNHEALTHY" | "DRAINING" => "DEGRADED",
         "DRAINED" => "UNAVAILABLE",
         _ => "OFFLINE",
     }

@@ -136,7 +136,7 @@ fn worker(name: &str, view: Option<&WorkerView>) -> Check {
             let name = shlex::try_quote(name).unwrap_or_default();
             Check::warning(WORKER, message, format!("drigs worker resume {name}"))
         }
-        "SILENT" => Check::error(WORKER, message, "systemctl restart drigs-worker"),
+        "UNREACHABLE" => Check::error(WORKER, message, "systemctl restart drigs-worker"),
         _ => Check::error(WORKER, message, read_log),
     }
 }

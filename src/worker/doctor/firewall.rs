@@ -25,7 +25,7 @@ pub async fn checks(own: Option<&WorkerView>, all: &[WorkerView]) -> Vec<Check> 
     };
     let sources = others(own.and_then(address));
     let peers = Vec::from_iter(
-        group.iter().filter(|(it, at)| sources.contains(at) && it.state() != "UNREACHABLE"),
+        group.iter().filter(|(it, at)| sources.contains(at) && it.status != "UNREACHABLE"),
     );
     let calls = peers.iter().map(async |(WorkerView { name, .. }, at)| {
         let cause = reachability::obstacle(*at).await?;

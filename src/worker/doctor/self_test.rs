@@ -83,7 +83,7 @@ impl SelfTest<'_> {
             "worker",
             format!("DRIGS {}, CUDA {cuda}, {} {}, {tracking}", worker.version, host.os, host.arch),
         ));
-        ensure!(worker.state() == "READY", "the worker is {}", worker.state());
+        ensure!(worker.status == "READY", "the worker is {}", worker.status);
         self.gpus =
             api.gpus(Linearizable).await?.into_iter().filter(|it| it.worker == *name).collect();
         let (idle, others): (Vec<_>, Vec<_>) = self.gpus.iter().cloned().partition(|it| {

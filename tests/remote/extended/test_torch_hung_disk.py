@@ -74,5 +74,5 @@ class TorchHungDisk(FailoverTest):
             self.assertIn("the path of the checkpoint directory", notice)
             self.assertEqual(output, steps[150:])
         wait_for("the paused attempt to be killed", lambda: not has_job_processes(worker))
-        wait_for("the worker to recover", lambda: {it["status"] for it in cluster.json("workers")} == {"READY"})
+        wait_for("the worker to recover", lambda: {it["state"] for it in cluster.json("workers")} == {"READY"})
         self.finish(job, [1, 2])

@@ -188,7 +188,7 @@ class Machine(Client):
 
     def wait_for_roles(self, **roles):
         def works(it):
-            is_connected = it["online"] and it["worker"] and it["worker"]["heard_ms_ago"] is not None
+            is_connected = it["online"] and it["worker"] and it["worker"]["last_heartbeat_ms_ago"] is not None
             return is_connected and (it["controller_ready"] or it["role"] in ("spare", "worker"))
 
         def have_roles():

@@ -91,7 +91,7 @@ fn check_settled(lab: &Lab) -> anyhow::Result<()> {
     ensure!(is_complete, "{} controllers answer, of {:?}", views.len(), own.members);
     for report in reports(lab)? {
         let worker = &report["worker"];
-        let works = worker["heard_ms_ago"].is_u64() && worker["fault"].is_null();
+        let works = worker["last_heartbeat_ms_ago"].is_u64() && worker["fault"].is_null();
         let has_role = report["controller"].is_null() || report["controller_ready"] == true;
         ensure!(works && has_role && report["roles_settled"] == true, "not ready: {report}");
     }

@@ -150,7 +150,7 @@ impl<'a, 'b> Victim<'a, 'b> {
         sleep(PAST_THE_LEASE).await;
         let executes = is_running(self.witness) && !self.machine.is_paused(self.witness);
         ensure!(executes, "the job does not continue, although its worker is connected");
-        let reason = wait_for_status(self.injection, self.host, "UNWELL").await?.reason;
+        let reason = wait_for_status(self.injection, self.host, "UNHEALTHY").await?.reason;
         let reason = reason.context("the worker is unhealthy without a reason")?;
         self.injection.observed(format!("the job continues; the worker says: {reason}"));
         Ok(())

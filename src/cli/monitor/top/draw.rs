@@ -121,10 +121,10 @@ fn worker_rows(snapshot: &Snapshot, screen: &Screen<'_>) -> Vec<Row<'static>> {
 fn worker_cells(worker: &WorkerView) -> [Cell<'static>; 2] {
     let colour = match worker.status.as_str() {
         "READY" => Color::Green,
-        "SILENT" => Color::Red,
+        "UNREACHABLE" => Color::Red,
         _ => Color::Yellow,
     };
-    [Cell::from(worker.name.clone().bold()), Cell::from(worker.state().to_owned().fg(colour))]
+    [Cell::from(worker.name.clone().bold()), Cell::from(worker.status.clone().fg(colour))]
 }
 
 fn gpu_cells(
@@ -176,7 +176,7 @@ fn draw_workers(frame: &mut Frame<'_>, app: &mut App, workers: Vec<Row<'static>>
     let visible = usize::from(area.height.saturating_sub(1));
     app.scroll = app.scroll.min(workers.len().saturating_sub(visible));
     let hidden = workers.len().saturating_sub(visible);
-    let states = app.snapshot().into_iter().flat_map(|it| &it.workers).map(WorkerView::state);
+    let states = app.snapshot().into_iter().flat_map(|it| &it.workers).map(|it| it.status.as_str());
     let state_width = states.map(str::len).fold(8, usize::max) as u16;
     let widths = [
         Constraint::Max(20),

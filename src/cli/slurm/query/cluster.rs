@@ -74,7 +74,7 @@ impl NodeInfo {
     /// A worker that cannot start jobs counts as drained.
     pub fn state(&self) -> NodeState {
         let worker = &self.worker;
-        match (worker.state(), worker.running) {
+        match (worker.status.as_str(), worker.running) {
             ("UNREACHABLE", _) => NodeState::Down,
             // A job that only uploads still runs, but has no resources.
             ("READY", _) if worker.cpus_used.0 == 0 => NodeState::Idle,

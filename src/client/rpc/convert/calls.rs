@@ -404,9 +404,19 @@ message!(LogChunk <=> LogChunk in "chunk." {
 message!(Printed <=> Printed { from, at: at_ms });
 
 // Workers, GPUs, queues and tokens.
+
+/// Translates the two states that controllers of 0.7.0 name differently.
+fn worker_status(status: String, _: &'static str) -> Checked<String> {
+    Ok(match status.as_str() {
+        "SILENT" => String::from("UNREACHABLE"),
+        "UNWELL" => String::from("UNHEALTHY"),
+        _ => status,
+    })
+}
+
 wrapper!(Vec<WorkerView> => WorkerList.workers);
 message!(WorkerView <=> WorkerView {
-    worker_id, name, address, status, reason, version, gpus, gpus_used, running, labels, ephemeral,
+    worker_id, name, address, status where worker_status, reason, version, gpus, gpus_used, running, labels, ephemeral,
     heard_ms_ago, confinement, capabilities, node_address, host,
     cpus: milli_cpus,
     cpus_used: milli_cpus_used,

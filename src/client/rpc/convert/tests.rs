@@ -181,6 +181,15 @@ fn a_spec_is_read_from_every_field_that_released_clients_use() {
 }
 
 #[test]
+fn worker_states_of_the_previous_release_get_their_current_names() {
+    use crate::api::WorkerView;
+    for (sent, read) in [("SILENT", "UNREACHABLE"), ("UNWELL", "UNHEALTHY"), ("READY", "READY")] {
+        let message = proto::WorkerView { status: sent.into(), ..encode(&samples::worker()) };
+        assert_eq!(WorkerView::from_proto(message, "worker").unwrap().status, read);
+    }
+}
+
+#[test]
 fn decode_errors_name_the_field() {
     let submit = || encode::<proto::SubmitRequest>(&samples::submit());
     let cases = [

@@ -32,14 +32,14 @@ export function draw(cluster, { servedBy }) {
 
 /**
  * Lists the controllers and workers at each address. A controller's address may be a worker's name.
- * @type {(members: { id: number, address: string }[], workers: { name: string, ip_address: string, state: string }[]) => Element}
+ * @type {(members: { id: number, address: string }[], workers: { name: string, ip_address: string, condition: string }[]) => Element}
  */
 function machines(members, workers) {
   const hosts = members.map(({ address }) => address.replace(/^\[|\]?:\d+$/g, "")).map((host) => workers.find(({ name }) => name === host)?.ip_address ?? host);
   const byHost = Map.groupBy(workers, (worker) => worker.ip_address);
   return table("Machines", [["Address"], ["Worker"]], [...new Set([...hosts, ...byHost.keys()])].map((host) => h("tr", { key: host },
     h("td.path", {}, host || "unknown", members.map(({ id }, at) => hosts[at] === host && h("span.under", {}, `Controller ${id}`))),
-    h("td.path", {}, byHost.get(host)?.map(({ name, state }) => h("div", {}, h("a", { href: place("gpus", { worker: name }) }, name), " ", badge(state))) ?? "–"))));
+    h("td.path", {}, byHost.get(host)?.map(({ name, condition }) => h("div", {}, h("a", { href: place("gpus", { worker: name }) }, name), " ", badge(condition))) ?? "–"))));
 }
 
 /** How many controllers may be lost. */

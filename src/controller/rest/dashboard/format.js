@@ -104,7 +104,7 @@ export const percent = (part, whole) => (whole ? Math.round((100 * part) / whole
 
 /** `GPU_FAULT` as people read it: `GPU fault`. */
 export function words(constant) {
-  const text = ({ SILENT: "unreachable", UNWELL: "unhealthy" }[constant] ?? constant).toLowerCase().replaceAll("_", " ").replace(/\b(gpu|vram)\b/g, (name) => name.toUpperCase());
+  const text = constant.toLowerCase().replaceAll("_", " ").replace(/\b(gpu|vram)\b/g, (name) => name.toUpperCase());
   return capital(text);
 }
 

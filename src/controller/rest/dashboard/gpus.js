@@ -38,7 +38,7 @@ function legend() {
 function machine(worker, gpus, jobs) {
   const models = Map.groupBy(gpus, (gpu) => gpu.model_name);
   return h("section.machine", { key: worker.name },
-    h("h2", {}, worker.name, !isWell(worker) && badge(worker.state), h("small", {}, [...models].map(([model, list]) => `${list.length} × ${model}`).join(", "))),
+    h("h2", {}, worker.name, !isWell(worker) && badge(worker.condition), h("small", {}, [...models].map(([model, list]) => `${list.length} × ${model}`).join(", "))),
     h("ul.cards", {}, gpus.map((gpu) => card(gpu, worker, jobs))));
 }
 

@@ -61,7 +61,7 @@ function jobTroubles(waiting) {
 function figures(status, workers, gpus) {
   const sum = (list, field) => list.reduce((total, item) => total + (item[field] ?? 0), 0);
   // Like the GPU count, the other totals leave out unreachable workers.
-  const reachable = workers.filter((worker) => worker.state !== "SILENT");
+  const reachable = workers.filter((worker) => worker.condition !== "UNREACHABLE");
   const present = gpus.filter(isOnline);
   const vram = sum(present, "total_memory_bytes");
   // Measured use and allocation are different quantities, so the sum never mixes them.
@@ -88,7 +88,7 @@ function fleet(workers, gpus) {
       h("span.tanks", {}, gpus.filter((gpu) => gpu.worker === worker.name).map((gpu) => tank(gpu, worker))))));
 }
 
-const workerState = (worker) => words(worker.state).toLowerCase();
+const workerState = (worker) => words(worker.condition).toLowerCase();
 
 function toWhom(gpu, worker, job) {
   if (job) return `allocated to job ${job}`;

@@ -136,7 +136,7 @@ export function since(job) {
 /** `worker-2` before `worker-10`. */
 export const byName = (one, other) => one.name.localeCompare(other.name, undefined, { numeric: true });
 
-export const isWell = (worker) => worker.state === "READY";
+export const isWell = (worker) => worker.condition === "READY";
 
 /** Whether the GPU's worker is reachable. Only such GPUs count in totals. */
 export const isOnline = (gpu) => gpu.state !== "OFFLINE";

@@ -34,7 +34,7 @@ async function lately(signal) {
   return known.usage;
 }
 
-export function draw({ queues, rules: { policy, users = {}, bookings = {} }, usage }) {
+export function draw({ queues, rules: { policy, users = {}, reservations = {} }, usage }) {
   return [
     h("div.head", {}, h("h1", {}, "Queues")),
     table("Queues", COLUMNS, queues.map(row)),
@@ -46,7 +46,7 @@ export function draw({ queues, rules: { policy, users = {}, bookings = {} }, usa
     Object.keys(users).length > 0 && section("User limits",
       table("Users", [["User"], ["Max GPUs", "number"], ["Weight", "number"]], Object.entries(users).map(([user, { max_gpus: most, weight }]) =>
         h("tr", { key: user }, h("td.name", {}, rowLink(place("jobs", { user }), user)), h("td.number", {}, most ?? "unlimited"), h("td.number", {}, count(weight)))))),
-    Object.keys(bookings).length > 0 && section("Reservations", h("ul.lines", {}, Object.entries(bookings).map(booking))),
+    Object.keys(reservations).length > 0 && section("Reservations", h("ul.lines", {}, Object.entries(reservations).map(booking))),
   ];
 }
 
@@ -73,7 +73,9 @@ function used({ name, gpu_hours_asked: asked, gpu_hours_measured: measured, gpu_
     h("td.number.from-wide", {}, cpus.toFixed(1)));
 }
 
-function facts({ placement, ageing, preemptions }) {
+function facts({ placement, ageing_interval: interval, preemptions }) {
+  // The interval is in seconds or milliseconds: `600s`, `1500ms`.
+  const ageing = interval && parseInt(interval) * (interval.endsWith("ms") ? 1 : 1000);
   return [
     ["Placement", placement],
     ["Ageing", ageing ? `priority rises by 1 for every ${duration(ageing)} of waiting` : "waiting does not raise a job's priority"],
@@ -81,6 +83,6 @@ function facts({ placement, ageing, preemptions }) {
   ];
 }
 
-function booking([name, { workers, users, from, until }]) {
+function booking([name, { workers, users, starts_at: from, ends_at: until }]) {
   return h("li", { key: name }, h("b", {}, name), `: ${workers.join(", ")} for ${users.join(", ")}, from `, clockAndAge(from), " until ", clockAndAge(until));
 }

@@ -26,7 +26,7 @@ export function draw(workers, _, refresh) {
 }
 
 function row(worker, hasVersions, refresh) {
-  const { name, hostname, state, reason, version, labels, ephemeral, running } = worker;
+  const { name, hostname, condition: state, reason, version, labels, ephemeral, running } = worker;
   const marks = [hostname !== name && hostname, ...Object.entries(labels ?? {}).map(([label, value]) => `${label}=${value}`), ephemeral && "ephemeral", hasVersions && `version ${version}`];
   const used = (part, whole, text, label) => (whole ? [text, meter(part, whole, label)] : "–");
   return h("tr", { key: name },
@@ -38,11 +38,11 @@ function row(worker, hasVersions, refresh) {
     h("td.from-medium", {}, used(worker.memory_used, worker.total_memory_bytes, bytesOf(worker.memory_used, worker.total_memory_bytes), "Memory allocated")),
     h("td.number.from-medium", {}, count(running)),
     // A new leader counts from its election, so only the reason has the true age of an unreachable worker's heartbeat.
-    h("td.number.from-wide", {}, state === "SILENT" ? "–" : ago(worker.last_heartbeat, "not yet")),
+    h("td.number.from-wide", {}, state === "UNREACHABLE" ? "–" : ago(worker.last_heartbeat, "not yet")),
     h("td.number", {}, action(worker, refresh)));
 }
 
-function action({ name, state, running }, refresh) {
+function action({ name, condition: state, running }, refresh) {
   const act = async (what, done) => {
     await post(`v1/workers/${encodeURIComponent(name)}/${what}`);
     say(done);
@@ -68,5 +68,5 @@ function action({ name, state, running }, refresh) {
   };
   const button = (text, onclick) => h("button.small", { type: "button", key: text, onclick, "aria-label": `${text} ${name}` }, text);
   if (state === "DRAINING" || state === "DRAINED") return button("Resume", () => act("resume", `${name} accepts tasks again.`));
-  return state === "SILENT" ? button("Forget", forget) : button("Drain", drain);
+  return state === "UNREACHABLE" ? button("Forget", forget) : button("Drain", drain);
 }

@@ -21,8 +21,7 @@ pub struct Policy {
     pub half_life: Option<Millis>,
 }
 
-/// Serializes an optional duration as a number of milliseconds. By default, the API's JSON output would show it as text such as
-/// `10m`.
+/// Serializes an optional duration as a number of milliseconds, also in CSV.
 fn raw_millis<S: serde::Serializer>(time: &Option<Millis>, to: S) -> Result<S::Ok, S::Error> {
     time.map(|time| time.0).serialize(to)
 }

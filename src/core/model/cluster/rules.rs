@@ -39,7 +39,7 @@ pub struct Reservation {
     pub until: Timestamp,
 }
 
-/// Serializes a reservation's `from` or `until` as Unix milliseconds, which existing clients expect. The API's JSON has the same
+/// Serializes a reservation's `from` or `until` as Unix milliseconds, also in CSV. The API's JSON has the same
 /// times as RFC 3339 text in `starts_at` and `ends_at`.
 fn raw_millis<S: serde::Serializer>(time: &Timestamp, to: S) -> Result<S::Ok, S::Error> {
     to.serialize_u64(time.0)
