@@ -141,6 +141,7 @@ class Handovers(OverlapTest):
             self.assertIn("other jobs got its GPUs", self.cluster.drigs("events", "--job", job).stdout)
             self.assertEqual((self.status(job), self.status(dependent), self.partial()), ("QUEUED", "PENDING", begun))
             self.assertIn("gave way to other jobs", self.explain(job))
+            self.assertEqual(self.cluster.json("inspect", job)["task_list"][0]["ended"]["reason"], "PREEMPTED")
             self.assertIn("has not started yet", self.cluster.error("logs", job))
             pool = concurrent.futures.ThreadPoolExecutor()
             in_python = pool.submit(lambda: list(self.client.logs(str(job), follow=True)))

@@ -218,8 +218,7 @@ fn ending(ending: &Ending) -> EndingView {
 /// Summarizes a task that has had at least one attempt.
 pub fn task(state: &State, id: TaskId, task: &Task) -> TaskView {
     let (attempt, last): (Option<&Attempt>, Option<&Ending>) = match &task.status {
-        // Released clients take an attempt with an outcome for one with output.
-        TaskStatus::Queued { last, .. } => (None, last.as_ref().filter(|_| !task.has_given_way())),
+        TaskStatus::Queued { last, .. } => (None, last.as_ref()),
         TaskStatus::Active(attempt) => (Some(attempt), None),
         TaskStatus::Ended { attempt, ending } => (attempt.as_ref(), Some(ending)),
     };
@@ -403,7 +402,7 @@ fn gpu(
         (_, Link::Silent { .. }) => ("OFFLINE", Some(String::from("worker is unreachable"))),
         (GpuHealth::Healthy, Link::Connected) => ("HEALTHY", None),
         (GpuHealth::Quarantined { reason }, Link::Connected) => {
-            // Released clients accept no further state.
+            // The manual documents a withheld GPU as OFFLINE.
             (gpu.withheld_for().map_or("QUARANTINED", |_| "OFFLINE"), Some(reason.clone()))
         }
     };

@@ -50,9 +50,12 @@ pub async fn is_superseded(task: TaskId, attempt: Option<u32>, session: &Session
 }
 
 /// Returns whether the task's last attempt has finished and the next one is not yet placed. One that gave way before it started has
-/// no outcome, and does not count.
+/// no output, and does not count.
 fn awaits_retry(view: &TaskView) -> bool {
-    view.ended.is_some() && view.placed_at.is_none()
+    let Some(ended) = view.ended.as_ref().filter(|_| view.placed_at.is_none()) else {
+        return false;
+    };
+    ended.reason != EndReason::Preempted.as_str() || view.earlier_run == Some(view.attempt)
 }
 
 /// Returns whether the task's latest attempt has a log to read. If the attempt failed to start, its log is the error message.

@@ -93,7 +93,10 @@ pub fn reason_code(task: &TaskRecord, job_reason: Option<WaitReason>) -> &'stati
     match (JobState::of(task), task.end_reason) {
         (JobState::Pending, _) => wait_code(task.status, job_reason),
         (_, Some(EndReason::DependencyFailed)) => "DependencyNeverSatisfied",
-        (JobState::Failed, Some(EndReason::StartFailed | EndReason::Signal)) => "JobLaunchFailure",
+        (
+            JobState::Failed,
+            Some(EndReason::StartFailed | EndReason::Signal | EndReason::DiskFull),
+        ) => "JobLaunchFailure",
         (JobState::Failed, _) => "NonZeroExitCode",
         (JobState::Timeout, _) => "TimeLimit",
         (JobState::NodeFail, _) => "NodeDown",

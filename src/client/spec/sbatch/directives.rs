@@ -49,17 +49,7 @@ impl Directive {
         let mut rest = words.as_slice();
         while let Some(word) = rest.first().filter(|_| rest != ["--"]) {
             let problem = match getopt::next(Program::Sbatch, &mut rest) {
-                Some(Ok(mut settings)) => {
-                    // Released versions of `drigs submit` accept `-t=30`.
-                    if let Some(Setting { value, .. }) = settings.last_mut()
-                        && (mode == Mode::Drigs && !word.starts_with("--"))
-                        && value.starts_with('=')
-                    {
-                        value.remove(0);
-                        warn(format!(
-                            "the `=` after a short option is dropped in `{word}`; `sbatch` keeps it as part of the value"
-                        ));
-                    }
+                Some(Ok(settings)) => {
                     directive.settings.extend(settings);
                     continue;
                 }
@@ -172,9 +162,9 @@ mod tests {
     }
 
     #[test]
-    fn only_drigs_mode_drops_the_equals_sign_of_a_short_option() {
+    fn the_equals_sign_after_a_short_option_is_part_of_the_value() {
         assert_eq!(parse(" -J=a", Mode::Sbatch), "job-name==a");
-        assert!(parse(" -J=a", Mode::Drigs).starts_with("job-name=a|2: the `=`"));
+        assert_eq!(parse(" -J=a", Mode::Drigs), "job-name==a");
     }
 
     #[test]

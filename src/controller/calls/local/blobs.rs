@@ -22,10 +22,7 @@ pub fn list(state: &State, filter: &BlobFilter) -> Result<BlobPage, ApiError> {
             (key.job, key.kind) == (job, kind) && task.is_none_or(|task| task == key.task)
         })
     };
-    // Older clients cannot decode the kind of output files.
-    let kinds = BlobKind::ALL
-        .into_iter()
-        .filter(|it| kind.map_or(*it != BlobKind::Output, |kind| kind == *it));
+    let kinds = BlobKind::ALL.into_iter().filter(|it| kind.is_none_or(|kind| kind == *it));
     let uploads = kinds.flat_map(of_kind).filter(|(key, _)| {
         !key.is_part() && !key.is_output_copy() && **key != BlobKey::file_times(job)
     });
@@ -108,5 +105,16 @@ mod tests {
         );
         assert_eq!(pages(Some(BlobKind::Log), None), ["log 0, log 1", "log 2"]);
         assert_eq!(pages(None, Some(1)), ["artifacts 1, log 1"]);
+    }
+
+    #[test]
+    fn a_list_of_all_kinds_has_the_output_files() {
+        let mut world = World::default();
+        for line in ["level 31", "worker a capable", "job j", "place 1.0 on a"] {
+            world.run(line);
+        }
+        world.run("blob output 1.0.1 x 1M");
+        let page = list(&world.state, &BlobFilter::new(JobId(1), None)).unwrap();
+        assert_eq!(Vec::from_iter(page.blobs.iter().map(|it| it.key.kind)), [BlobKind::Output]);
     }
 }

@@ -180,7 +180,7 @@ impl Entry {
             sets.into_iter().filter(|it| filter.finished_since.is_some() && !it.0.is_empty());
         let finished = wanted.map(|(indices, status, end_reason)| TaskRecord {
             ended_at: job.finished_at.or(job.latest_end).or(Some(job.submitted_at)),
-            end_reason: end_reason.map(EndReason::for_any_client),
+            end_reason,
             ..unplaced(indices.clone(), status)
         });
         let record = JobRecord {
@@ -280,8 +280,7 @@ fn placed(id: TaskId, task: &Task, status: TaskState) -> TaskRecord {
         }
     }
     if let TaskStatus::Ended { ending, .. } = &task.status {
-        (record.ended_at, record.end_reason) =
-            (Some(ending.at), Some(ending.reason.for_any_client()));
+        (record.ended_at, record.end_reason) = (Some(ending.at), Some(ending.reason));
         (record.exit_code, record.signal, record.stopping) =
             (ending.exit_code, ending.signal, false);
     }

@@ -488,11 +488,6 @@ impl Ending {
 }
 
 impl EndReason {
-    /// Returns the closest reason that every released client can decode.
-    pub fn for_any_client(self) -> EndReason {
-        if self == EndReason::DiskFull { EndReason::Signal } else { self }
-    }
-
     /// Whether this kind of failure, such as a lost node or a preemption, is always the cluster's fault and never the job's.
     pub fn is_clusters_fault(self) -> bool {
         match self {
