@@ -20,7 +20,7 @@ struct Release {
     commit: &'static str,
     /// Checks what only this release stored in `controller.tar.gz` and `backup.drigs`.
     check_controller_data: fn(&Installation),
-    /// Checks what only this release stored in `worker.tar.gz`.
+    /// Checks `worker.tar.gz`. If it has no controller's directory, the worker belongs to `controller.tar.gz`.
     check_worker_data: fn(&Installation),
 }
 
@@ -34,7 +34,7 @@ const RELEASES: &[Release] = &[
             assert_eq!(cluster.run("logs 4"), "7\n");
             assert_eq!(cluster.run("logs 7"), "from-script\n");
         },
-        check_worker_data: |_| (),
+        check_worker_data: check_output_and_unreported_result,
     },
     Release {
         commit: "36a32717",
@@ -51,6 +51,7 @@ const RELEASES: &[Release] = &[
             }
         },
         check_worker_data: |cluster| {
+            check_output_and_unreported_result(cluster);
             // Job 4 had not uploaded its artifact. Its files are in the worker's cache.
             cluster.wait_for_status(4, "COMPLETED");
             assert_eq!(cluster.run("cp 4:copy -"), "finished\n");
@@ -71,17 +72,7 @@ const RELEASES: &[Release] = &[
     },
     Release {
         commit: "9044bca7",
-        check_controller_data: |cluster| {
-            check_snapshot_and_project(cluster);
-            // Job 8 has a name, a curve and a grant. Job 9 is held, and continues it.
-            assert_eq!(count_curve_points(cluster, 8), 3);
-            let job: Value = serde_json::from_str(&cluster.run("inspect 8 -o json")).unwrap();
-            assert_eq!(job["readers"][0], "*");
-            cluster.run("release 9");
-            cluster.wait_for_status(9, "COMPLETED");
-            assert_eq!(count_curve_points(cluster, 9), 6);
-            assert_eq!(cluster.run("cp --checkpoint 9:step-6.txt -"), "6\n");
-        },
+        check_controller_data: check_shared_and_resumed_run,
         check_worker_data: |cluster| {
             check_repeated_job_and_cached_dataset(cluster);
             check_nested_results(cluster, 3);
@@ -90,7 +81,39 @@ const RELEASES: &[Release] = &[
             assert_eq!(count_curve_points(cluster, 6), 3);
         },
     },
+    Release {
+        commit: "cc2165c3",
+        check_controller_data: |cluster| {
+            check_shared_and_resumed_run(cluster);
+            // Job 11 continues the stored output files of job 10. Job 12 failed after a snapshot of its whole directory.
+            assert_eq!(count_curve_points(cluster, 10), 2);
+            cluster.run("release 11");
+            cluster.run("requeue 12");
+            (11..=12).for_each(|job| cluster.wait_for_status(job, "COMPLETED"));
+            assert_eq!(cluster.run("cp 11:out/latest -"), "step\nstep\n");
+            assert_eq!(cluster.run("cp 12:out/log -"), "step\nstep\n");
+        },
+        check_worker_data: |cluster| {
+            // Only the worker has the output files of job 13.
+            let is_served = || cluster.try_run("cp 13:out/log -").status.success();
+            wait_until("the worker serves the files", is_served);
+            assert_eq!(cluster.run("cp 13:out/log -"), "step\n");
+            cluster.run("rerun 13 --resume --wait");
+        },
+    },
 ];
+
+fn check_shared_and_resumed_run(cluster: &Installation) {
+    check_snapshot_and_project(cluster);
+    // Job 8 has a name, a curve and a grant. Job 9 is held, and continues it.
+    assert_eq!(count_curve_points(cluster, 8), 3);
+    let job: Value = serde_json::from_str(&cluster.run("inspect 8 -o json")).unwrap();
+    assert_eq!(job["readers"][0], "*");
+    cluster.run("release 9");
+    cluster.wait_for_status(9, "COMPLETED");
+    assert_eq!(count_curve_points(cluster, 9), 6);
+    assert_eq!(cluster.run("cp --checkpoint 9:step-6.txt -"), "6\n");
+}
 
 fn check_snapshot_and_project(cluster: &Installation) {
     check_datasets_and_results(cluster);
@@ -119,7 +142,19 @@ fn check_datasets_and_results(cluster: &Installation) {
     cluster.run("rerun --wait 1");
 }
 
+fn check_output_and_unreported_result(cluster: &Installation) {
+    cluster.wait_for_status(3, "EXIT 3");
+    cluster.run("submit --wait -- true");
+    assert_eq!(cluster.run("logs 1"), "finished\n");
+    assert_eq!(cluster.run("logs 3"), "unreported\n");
+    // Job 2 exceeded the output limit of 1 MiB.
+    let truncated = cluster.run("logs 2");
+    assert!(truncated.ends_with("last\n") && !truncated.contains('\0'));
+    assert!(truncated.len() > 500_000, "only {} bytes are left", truncated.len());
+}
+
 fn check_repeated_job_and_cached_dataset(cluster: &Installation) {
+    check_output_and_unreported_result(cluster);
     // Job 4 had not uploaded its artifact, so it runs again.
     cluster.wait_for_status(4, "COMPLETED");
     assert_eq!(cluster.run("cp 4:copy -"), "finished\n");
@@ -193,10 +228,14 @@ impl Installation {
 
     fn unpack(archive: &Path) -> Self {
         let this = Installation::new();
-        let mut tar = Command::new("tar");
-        tar.arg("xzf").arg(archive).current_dir(this.dir.path());
-        assert!(tar.status().unwrap().success());
+        this.add(archive);
         this
+    }
+
+    fn add(&self, archive: &Path) {
+        let mut tar = Command::new("tar");
+        tar.arg("xzf").arg(archive).current_dir(self.dir.path());
+        assert!(tar.status().unwrap().success());
     }
 
     fn command(&self, line: &str) -> Command {
@@ -301,19 +340,14 @@ fn a_released_backup_restores() {
 }
 
 #[test]
-fn a_released_worker_directory_keeps_output_and_unreported_results() {
+fn a_released_worker_directory_opens() {
     for release in releases() {
         let mut cluster = Installation::unpack(&release.fixture("worker.tar.gz"));
+        if !cluster.dir.path().join("controller").exists() {
+            cluster.add(&release.fixture("controller.tar.gz"));
+        }
         cluster.start_controller();
         cluster.start_worker("gpu1");
-        cluster.wait_for_status(3, "EXIT 3");
-        cluster.run("submit --wait -- true");
-        assert_eq!(cluster.run("logs 1"), "finished\n");
-        assert_eq!(cluster.run("logs 3"), "unreported\n");
-        // Job 2 exceeded the output limit of 1 MiB.
-        let truncated = cluster.run("logs 2");
-        assert!(truncated.ends_with("last\n") && !truncated.contains('\0'));
-        assert!(truncated.len() > 500_000, "only {} bytes are left", truncated.len());
         (release.check_worker_data)(&cluster);
     }
 }

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import unittest
 
 from drigs_testing import ROOT, wait_for
 from drigs_testing.machines import DIR, Machine, MachinesTest
@@ -10,14 +11,10 @@ MODEL = "".join(f"{it}\n" for it in range(1, 100_001))
 ANN = {"HOME": "/var/lib/home/pat/ann"}
 
 
-class ReleaseTests:
-    """The tests for every release. A subclass names the release's `commit`, and the job that was running in `machine.tar.gz`."""
+class BackupTests:
+    """The test for every release that has a `daily-backup.tar.gz`. A subclass names the release's `commit`."""
 
     commit: str
-    running_job: int
-
-    def check_machine(self, machine):
-        """Checks what only this release stored in `machine.tar.gz`."""
 
     def check_backup(self, machine):
         """Checks what only this release stored in `daily-backup.tar.gz`."""
@@ -26,6 +23,37 @@ class ReleaseTests:
         """Unpacks on the machine, so that the files get the ids that their owners have there."""
         shutil.copy(ROOT / "tests/releases" / self.commit / archive, machine.disk / "tmp")
         machine.shell(f"tar xzf /var/tmp/{archive} -C {directory}")
+
+    def check_jobs(self, machine):
+        """Checks the jobs that both files have. Job 3 is held, and needs three datasets, a secret and a setup command."""
+        self.assertEqual(machine.drigs("cp", "1:out/model", "-").stdout, MODEL)
+        self.assertRegex(machine.drigs("results", 2, "--sort=loss", "-o", "csv").stdout.splitlines()[1], r"^2\.1,0\.1,0\.1,")
+        self.assertIn("tiny", machine.drigs("services").stdout)
+        machine.drigs("release", 3)
+        machine.wait_for_state(3, "COMPLETED")
+        self.assertEqual(machine.drigs("logs", 3).stdout.splitlines()[-1], "103007 13")
+
+    def test_a_released_daily_backup_restores(self):
+        # The new machine has the address of the lost one, which is in ann's login.
+        a = self.network.add("gpu2")
+        a.shell("ip addr add 10.77.9.1/32 dev lo")
+        self.unpack(a, "daily-backup.tar.gz", "/var/tmp")
+        a.start("init", "--restore=/var/tmp/daily", "--address=10.77.9.1")
+        wait_for("the lost worker to be forgotten", lambda: a.drigs("worker", "delete", "gpu1", "--yes", check=False).returncode == 0)
+        self.check_jobs(a)
+        a.run("mkdir", ANN["HOME"])
+        a.drigs("login", (a.disk / "tmp/ann-login").read_text().strip(), env=ANN)
+        self.assertEqual(a.json("whoami", env=ANN)["user"], "ann")
+        self.check_backup(a)
+
+
+class MachineTests(BackupTests):
+    """The tests for a release that also has a `machine.tar.gz`. A subclass names the job that was running there."""
+
+    running_job: int
+
+    def check_machine(self, machine):
+        """Checks what only this release stored in `machine.tar.gz`."""
 
     def replace_directory(self, machine):
         """Gives a machine that is off the release's directory, with the machine's own program in place of the release's."""
@@ -36,15 +64,6 @@ class ReleaseTests:
         released = json.loads((machine.dir / "state.json").read_text())["program"]
         machine.shell(f"mv /var/tmp/programs {DIR}; ln -sfn {DIR}/programs/{current}/drigs {DIR}/drigs")
         machine.shell(f"sed -i s/{released}/{current}/ {DIR}/state.json {DIR}/*-launch.json")
-
-    def check_jobs(self, machine):
-        """Checks the jobs that both files have. Job 3 is held, and needs three datasets, a secret and a setup command."""
-        self.assertEqual(machine.drigs("cp", "1:out/model", "-").stdout, MODEL)
-        self.assertRegex(machine.drigs("results", 2, "--sort=loss", "-o", "csv").stdout.splitlines()[1], r"^2\.1,0\.1,0\.1,")
-        self.assertIn("tiny", machine.drigs("services").stdout)
-        machine.drigs("release", 3)
-        machine.wait_for_state(3, "COMPLETED")
-        self.assertEqual(machine.drigs("logs", 3).stdout.splitlines()[-1], "103007 13")
 
     def test_a_released_machine_directory_starts_and_takes_a_new_machine(self):
         # A cluster of its own gives the machine its accounts and its program.
@@ -74,25 +93,30 @@ class ReleaseTests:
         self.network.add("b").start("join", a.invite())
         a.wait_for_roles(a="voter", b="copy")
 
-    def test_a_released_daily_backup_restores(self):
-        # The new machine has the address of the lost one, which is in ann's login.
-        a = self.network.add("gpu2")
-        a.shell("ip addr add 10.77.9.1/32 dev lo")
-        self.unpack(a, "daily-backup.tar.gz", "/var/tmp")
-        a.start("init", "--restore=/var/tmp/daily", "--address=10.77.9.1")
-        wait_for("the lost worker to be forgotten", lambda: a.drigs("worker", "delete", "gpu1", "--yes", check=False).returncode == 0)
-        self.check_jobs(a)
-        a.run("mkdir", ANN["HOME"])
-        a.drigs("login", (a.disk / "tmp/ann-login").read_text().strip(), env=ANN)
-        self.assertEqual(a.json("whoami", env=ANN)["user"], "ann")
-        self.check_backup(a)
+
+def check_snapshot_and_project(test: unittest.TestCase, machine: Machine) -> None:
+    test.assertRegex(machine.drigs("results", 5, "-o", "csv").stdout, r"eval\.f1,loss.*\n5\.0,0\.75,NaN,")
+    # Job 6 failed after a snapshot, from which its next attempt gets the artifact. Job 7 has a project's options.
+    machine.drigs("requeue", 6)
+    machine.wait_for_state(6, "COMPLETED")
+    test.assertEqual(machine.drigs("cp", "6:out/log", "-").stdout, "step\nstep\n")
+    test.assertEqual(machine.json("inspect", 7)["spec"]["project"]["environment"]["with"], ["six"])
 
 
-class Release9a5ebef8(ReleaseTests, MachinesTest):
+def check_shared_run(test: unittest.TestCase, machine: Machine, job: int) -> None:
+    """Checks a job with a curve that ann may read. The next job is held, and continues it."""
+    test.assertEqual(machine.json("results", job, "--curves", env=ANN)[0]["curves"][0]["steps"], [1, 2, 3])
+    machine.drigs("release", job + 1)
+    machine.wait_for_state(job + 1, "COMPLETED")
+    test.assertEqual(machine.json("results", job + 1, "--curves")[0]["curves"][0]["steps"], [1, 2, 3, 4, 5, 6])
+    test.assertEqual(machine.drigs("cp", "--checkpoint", f"{job + 1}:step-6.txt", "-").stdout, "6\n")
+
+
+class Release9a5ebef8(MachineTests, MachinesTest):
     commit, running_job = "9a5ebef8", 6
 
 
-class Release2d8b398e(ReleaseTests, MachinesTest):
+class Release2d8b398e(MachineTests, MachinesTest):
     commit, running_job = "2d8b398e", 1_000_001
     cluster_id = "3ed32d63-504c-4c9d-a2c7-1afd222a140a"
 
@@ -106,12 +130,7 @@ class Release2d8b398e(ReleaseTests, MachinesTest):
         self.assertEqual(len(list(machine.dir.glob("set-aside/*/controller/log.db"))), 1)
 
     def check_backup(self, machine):
-        self.assertRegex(machine.drigs("results", 5, "-o", "csv").stdout, r"eval\.f1,loss.*\n5\.0,0\.75,NaN,")
-        # Job 6 failed after a snapshot, from which its next attempt gets the artifact. Job 7 has a project's options.
-        machine.drigs("requeue", 6)
-        machine.wait_for_state(6, "COMPLETED")
-        self.assertEqual(machine.drigs("cp", "6:out/log", "-").stdout, "step\nstep\n")
-        self.assertEqual(machine.json("inspect", 7)["spec"]["project"]["environment"]["with"], ["six"])
+        check_snapshot_and_project(self, machine)
 
 
 class Release9044bca7(Release2d8b398e):
@@ -119,18 +138,24 @@ class Release9044bca7(Release2d8b398e):
 
     def check_machine(self, machine: Machine) -> None:
         super().check_machine(machine)
-        self.check_shared_run(machine, 7)
+        check_shared_run(self, machine, 7)
         # Eve's login was revoked after the backup from which the cluster was restored.
         self.assertIn("no longer accepts your login", machine.error("whoami", env={"HOME": "/var/lib/home/pat/eve"}))
 
     def check_backup(self, machine: Machine) -> None:
         super().check_backup(machine)
-        self.check_shared_run(machine, 8)
+        check_shared_run(self, machine, 8)
 
-    def check_shared_run(self, machine: Machine, job: int) -> None:
-        """Checks a job with a curve that ann may read. The next job is held, and continues it."""
-        self.assertEqual(machine.json("results", job, "--curves", env=ANN)[0]["curves"][0]["steps"], [1, 2, 3])
-        machine.drigs("release", job + 1)
-        machine.wait_for_state(job + 1, "COMPLETED")
-        self.assertEqual(machine.json("results", job + 1, "--curves")[0]["curves"][0]["steps"], [1, 2, 3, 4, 5, 6])
-        self.assertEqual(machine.drigs("cp", "--checkpoint", f"{job + 1}:step-6.txt", "-").stdout, "6\n")
+
+class ReleaseCc2165c3(BackupTests, MachinesTest):
+    commit = "cc2165c3"
+
+    def check_backup(self, machine: Machine) -> None:
+        check_snapshot_and_project(self, machine)
+        check_shared_run(self, machine, 8)
+        # Job 11 continues the stored output files of job 10. Job 12 failed after a snapshot of its whole directory.
+        machine.drigs("release", 11)
+        machine.drigs("requeue", 12)
+        for job, path in (11, "out/latest"), (12, "out/log"):
+            machine.wait_for_state(job, "COMPLETED")
+            self.assertEqual(machine.drigs("cp", f"{job}:{path}", "-").stdout, "step\nstep\n")
