@@ -55,6 +55,7 @@ SCRIPTS = {
     "careless/one-machine": "chaos-tests/careless --full 90 --no-artifacts --machines 1 --jobs 40",
     "careless/sweep": "chaos-tests/careless --full 90 --no-artifacts --machines 1 --jobs 0 --sweep",
     "careless/many-tasks": "chaos-tests/careless --full 90 --no-artifacts --machines 1 --jobs 20 --finished-tasks 100000 --real-tasks 1000",
+    "upgrade": "tests/releases/rolling-upgrade",
     "install": 'deploy/package/build "$scratch"; deploy/package/check "$scratch"',
     # DRIGS_PACKAGE_PROFILE=dev builds faster.
     "aarch64": """deploy/package/build "$scratch" --target aarch64-unknown-linux-gnu --profile "${DRIGS_PACKAGE_PROFILE:-release}"
@@ -131,8 +132,6 @@ def _scripts() -> Iterator[tuple[str, str]]:
         yield f"simulation/{name}", f'"$built/simulation" {name} 1 {count}'
     for name, arguments in CHAOS.items():
         yield name, f'"$built/chaos" {arguments} --drigs "$DRIGS_BIN" --seed 1 --dir "$scratch/run"; "$built/chaos" check "$scratch/run"'
-    for path in _find("tests/releases/*/clients"):
-        yield f"upgrade/{path.parent.name}", f"tests/releases/rolling-upgrade {path.parent.name}"
     for suite in SUITES:
         for path in _find(f"tests/{suite}/extended/test*.py"):
             yield f"{suite}/{path.stem}", f"PYTHONPATH=$PWD/tests/{suite} .ci/unittests {path.parent} {path.stem}"

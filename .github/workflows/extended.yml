@@ -40,7 +40,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-          # The upgrade tests build earlier releases.
+          # The upgrade tests build the previous release.
           fetch-depth: 0
       - uses: ./.github/actions/prepare
       - run: .ci/extended "$PART"

@@ -2,7 +2,7 @@
 
 import re
 
-from drigs_testing import wait_for
+from drigs_testing import previous_release, wait_for
 from drigs_testing.machines import DIR, MachinesTest
 
 
@@ -10,7 +10,7 @@ class Upgrade(MachinesTest):
     def test_a_crashing_program_is_undone_and_a_good_one_reaches_a_machine_that_was_off(self):
         a = self.network.add("a")
         level = int(re.search(r"feature level (\d+)", a.drigs("--version").stdout)[1])
-        line = a.init(f"--controller-env=DRIGS_MAX_FEATURE_LEVEL={level - 1}")
+        line = a.init(f"--controller-env=DRIGS_MAX_FEATURE_LEVEL={previous_release.LEVEL}")
         b = self.network.add("b")
         b.start("join", line)
         a.wait_for_roles(a="voter", b="copy")
@@ -22,7 +22,7 @@ class Upgrade(MachinesTest):
         error = a.error("cluster", "upgrade", a.release("late-crash", "alarm(25)"), timeout=900)
         self.assertRegex(error, "(?s)skipping b: offline.*rolled back, because with the new program the controller keeps exiting")
         a.wait_for_roles(a="voter")
-        self.assertEqual((a.machines()["a"]["program"], a.json("cluster", "status")["feature_level"]), (old, level - 1))
+        self.assertEqual((a.machines()["a"]["program"], a.json("cluster", "status")["feature_level"]), (old, previous_release.LEVEL))
 
         self.assertIn("the upgrade is committed", a.drigs("cluster", "upgrade", a.release("good"), timeout=900).stderr)
         wait_for("the level to rise", lambda: a.query("cluster", "status").get("feature_level") == level)

@@ -1,18 +1,13 @@
-"""The current client with older workers or controllers.
+"""The current client with workers or controllers of the previous release."""
 
-`rolling-upgrade` runs this with a release's program as `DRIGS_OLD_BIN`, and its commit as `DRIGS_OLD_RELEASE`.
-"""
-
-import os
 import time
-import unittest
 
 from cluster import ClusterTest
-from drigs_testing import DRIGS, wait_for
+from drigs_testing import DRIGS, previous_release, wait_for
 from failover_helpers import PAST_THE_LEASE, FailoverTest
 from terminal import Terminal
 
-OLD_DRIGS = os.environ["DRIGS_OLD_BIN"]
+OLD_DRIGS = previous_release.program()
 
 
 def upgrade(daemon):
@@ -22,117 +17,13 @@ def upgrade(daemon):
 
 
 class MixedCluster(ClusterTest):
-    def check_shell(self, expected, *flags):
-        terminal = Terminal(self.cluster, "shell", *flags)
+    def check_shell(self):
+        terminal = Terminal(self.cluster, "shell")
         terminal.expect("# ")
-        self.assertEqual(terminal.evaluate("$(cat /proc/$PPID/comm)"), expected)
+        self.assertEqual(terminal.evaluate("$(cat /proc/$PPID/comm)"), "drigs-exec")
         terminal.type("exit 5\n")
         self.assertEqual(terminal.wait(), 5)
 
-
-class WorkerWithoutStreams(MixedCluster):
-    options = {"controllers": 1, "workers": 0}
-
-    def test_old_workers_and_their_jobs(self):
-        cluster = self.cluster
-        old = cluster.add_worker(program=OLD_DRIGS)
-        job = cluster.submit("--", "sleep", 3600)
-        self.assertIn("upgrade", cluster.error("exec", job, "true"))
-        self.assertIn("upgrade", cluster.error("ssh", job, "true"))
-        self.check_shell("python3")
-
-        cluster.add_worker()
-        self.check_shell("drigs-exec")
-        self.check_shell("python3", "--label", f"worker={old.name}")
-
-        upgrade(old)
-        wait_for("the new agent", lambda: "before its worker was upgraded" in cluster.error("exec", job, "true"))
-        cluster.drigs("requeue", job)
-        wait_for("the next attempt", lambda: cluster.drigs("exec", job, "true", check=False).returncode == 0)
-
-
-class OldController(MixedCluster):
-    options = {"controllers": 1, "workers": 1, "controller_program": OLD_DRIGS}
-
-    def test_jobs_small_files_and_shell_work(self):
-        (self.cluster.cwd / "note").write_text("hello")
-        self.assertEqual(self.cluster.drigs("run", "--chdir", "/", "--", "pwd").stdout, "/\n")
-        self.assertEqual(self.cluster.drigs("run", "--files", "note", "--", "cat", "note").stdout, "hello")
-        self.check_shell(self.shell_parent)
-
-
-class ControllerWithoutStreams(OldController):
-    shell_parent = "python3"
-
-    def test_new_features_ask_for_an_upgrade(self):
-        job = self.cluster.submit("--", "sleep", 3600)
-        self.cluster.wait_for_state(job, "RUNNING")
-        submissions = (f"submit {flag} -- true" for flag in ("--secret KEY", "--artifacts out"))
-        for line in (f"exec {job} true", "secret set KEY", f"cp {job}:note copy", *submissions):
-            with self.subTest(line):
-                self.assertIn("upgrade", self.cluster.error(*line.split(), input="value"))
-
-
-class WorkerWithoutRunLease(FailoverTest):
-    def test_job_on_an_old_worker_neither_freezes_nor_moves_early(self):
-        cluster = self.start(workers=1, controllers=1)
-        old = cluster.add_worker(program=OLD_DRIGS)
-        cluster.drigs("worker", "drain", "worker-1")
-        job, _ = self.submit_ticker()
-        cluster.drigs("worker", "resume", "worker-1")
-        old.kill()
-        time.sleep(PAST_THE_LEASE + 10)
-        wait_for("the job to execute", self.is_executing)
-        old.start()
-        self.finish(job, [1])
-
-
-class WorkerWithStreams(MixedCluster):
-    options = {"controllers": 1, "workers": 0}
-
-    def test_new_agent_serves_and_uploads_for_an_old_shim(self):
-        cluster = self.cluster
-        old = cluster.add_worker(program=OLD_DRIGS)
-        self.check_shell("drigs-exec")
-        job = cluster.submit("--artifacts", "out", "--", "sh", "-c", "echo ready; until [ -s out ]; do sleep 0.1; done")
-        cluster.wait_for_output(job, "ready")
-        self.assertIn("too old for SSH", cluster.error("ssh", job, "true"))
-        Terminal(cluster, "shell", "--idle-timeout", "1h").expect("too old for --idle-timeout")
-        upgrade(old)
-        wait_for("the new agent", lambda: cluster.drigs("exec", job, "true", check=False).returncode == 0)
-        self.assertIn("too old for SSH", cluster.error("ssh", job, "true"))
-        cluster.drigs("exec", job, "sh", "-c", "printenv DRIGS_ATTEMPT >out", check=False)
-        cluster.wait_for_state(job, "COMPLETED")
-        self.assertEqual(cluster.drigs("cp", f"{job}:out", "-").stdout, "1\n")
-
-    def test_checkpoints_move_between_old_and_new_workers(self):
-        cluster = self.cluster
-        script = """cd $DRIGS_CHECKPOINT_DIR; [ $DRIGS_ATTEMPT = 1 ] || cat $DRIGS_RESTORE_CHECKPOINT/model latest
-            mkdir step-$DRIGS_ATTEMPT; echo model $DRIGS_ATTEMPT >step-$DRIGS_ATTEMPT/model; echo step-$DRIGS_ATTEMPT >latest; sleep 600"""
-        job = cluster.submit("--checkpoint-sync", "-l", "role=trainer", "--", "sh", "-c", script)
-        for step, program in enumerate([OLD_DRIGS, DRIGS, OLD_DRIGS], start=1):
-            worker = cluster.add_worker(["--label", "role=trainer"], program=program)
-            name = f"step-{step}/model"
-            wait_for(name, lambda name=name: name in str(cluster.json("artifacts", "--checkpoint", job)))
-            self.assertEqual(cluster.drigs("logs", job).stdout, f"model {step - 1}\nstep-{step - 1}\n" if step > 1 else "")
-            cluster.drigs("worker", "drain", worker.name)
-            cluster.drigs("requeue", job)
-        cluster.drigs("cancel", job)
-
-
-class ControllerWithStreams(OldController):
-    shell_parent = "drigs-exec"
-
-    def test_secrets_artifacts_and_steps_work(self):
-        cluster = self.cluster
-        cluster.drigs("secret", "set", "KEY", input="value")
-        job = cluster.submit("--secret", "KEY", "--artifacts", "out", "--", "sh", "-c", "printenv KEY >out")
-        cluster.wait_for_state(job, "COMPLETED")
-        self.assertEqual(cluster.drigs("cp", f"{job}:out", "-").stdout, "value\n")
-        self.assertEqual(cluster.drigs("slurm", "srun", "--chdir", "/", "echo", "step").stdout, "step\n")
-
-
-class DatasetCluster(MixedCluster):
     def create_datasets(self):
         """Returns a job's flags, and a script that writes its results from two datasets and a setup command."""
         (self.cluster.cwd / "key").write_text('{"loss":')
@@ -146,13 +37,13 @@ class DatasetCluster(MixedCluster):
         self.assertIn(",0.25,", self.cluster.drigs("results", job, "-o", "csv").stdout)
 
 
-class WorkerWithDatasets(DatasetCluster):
+class OldWorker(MixedCluster):
     options = {"controllers": 1, "workers": 0}
 
     def test_new_agent_reports_the_results_of_an_old_shim(self):
         cluster = self.cluster
         old = cluster.add_worker(program=OLD_DRIGS)
-        self.check_shell("drigs-exec")
+        self.check_shell()
         flags, script = self.create_datasets()
         self.check_results(cluster.submit(*flags, "--", "sh", "-c", script))
         job = cluster.submit(*flags, "--", "sh", "-c", f"echo ready; until [ -e go ]; do sleep 0.1; done; {script}")
@@ -163,22 +54,6 @@ class WorkerWithDatasets(DatasetCluster):
         self.check_results(job)
         self.assertEqual(cluster.json("inspect", job)["task_list"][0]["attempt"], 1)
 
-
-class ControllerWithDatasets(DatasetCluster, ControllerWithStreams):
-    def test_datasets_results_and_reruns_work(self):
-        flags, script = self.create_datasets()
-        job = self.cluster.submit(*flags, "--", "sh", "-c", script)
-        self.check_results(job)
-        self.check_results(self.cluster.json("rerun", job)["job_id"])
-
-    def test_status_and_users_work(self):
-        self.cluster.drigs("user", "create", "ann")
-        self.assertIn("ann", self.cluster.drigs("user", "list").stdout)
-        self.cluster.drigs("user", "delete", "ann", "--yes")
-        self.cluster.drigs("status")
-
-
-class WorkerWithProtection(WorkerWithDatasets):
     def test_new_agent_takes_over_a_protected_job_and_its_snapshot(self):
         cluster = self.cluster
         old = cluster.add_worker(program=OLD_DRIGS)
@@ -195,7 +70,53 @@ class WorkerWithProtection(WorkerWithDatasets):
         self.assertEqual(cluster.drigs("cp", f"{job}:log", "-").stdout, "1\n2\n")
 
 
-class ControllerWithProtection(ControllerWithDatasets):
+class Checkpoints(ClusterTest):
+    options = {"controllers": 1, "workers": 0}
+
+    def test_checkpoints_move_between_old_and_new_workers(self):
+        cluster = self.cluster
+        script = """cd $DRIGS_CHECKPOINT_DIR; [ $DRIGS_ATTEMPT = 1 ] || cat $DRIGS_RESTORE_CHECKPOINT/model latest
+            mkdir step-$DRIGS_ATTEMPT; echo model $DRIGS_ATTEMPT >step-$DRIGS_ATTEMPT/model; echo step-$DRIGS_ATTEMPT >latest; sleep 600"""
+        job = cluster.submit("--checkpoint-sync", "-l", "role=trainer", "--", "sh", "-c", script)
+        for step, program in enumerate([OLD_DRIGS, DRIGS, OLD_DRIGS], start=1):
+            worker = cluster.add_worker(["--label", "role=trainer"], program=program)
+            name = f"step-{step}/model"
+            wait_for(name, lambda name=name: name in str(cluster.json("artifacts", "--checkpoint", job)))
+            self.assertEqual(cluster.drigs("logs", job).stdout, f"model {step - 1}\nstep-{step - 1}\n" if step > 1 else "")
+            cluster.drigs("worker", "drain", worker.name)
+            cluster.drigs("requeue", job)
+        cluster.drigs("cancel", job)
+
+
+class OldController(MixedCluster):
+    options = {"controllers": 1, "workers": 1, "controller_program": OLD_DRIGS}
+
+    def test_jobs_small_files_and_shell_work(self):
+        (self.cluster.cwd / "note").write_text("hello")
+        self.assertEqual(self.cluster.drigs("run", "--chdir", "/", "--", "pwd").stdout, "/\n")
+        self.assertEqual(self.cluster.drigs("run", "--files", "note", "--", "cat", "note").stdout, "hello")
+        self.check_shell()
+
+    def test_secrets_artifacts_and_steps_work(self):
+        cluster = self.cluster
+        cluster.drigs("secret", "set", "KEY", input="value")
+        job = cluster.submit("--secret", "KEY", "--artifacts", "out", "--", "sh", "-c", "printenv KEY >out")
+        cluster.wait_for_state(job, "COMPLETED")
+        self.assertEqual(cluster.drigs("cp", f"{job}:out", "-").stdout, "value\n")
+        self.assertEqual(cluster.drigs("slurm", "srun", "--chdir", "/", "echo", "step").stdout, "step\n")
+
+    def test_datasets_results_and_reruns_work(self):
+        flags, script = self.create_datasets()
+        job = self.cluster.submit(*flags, "--", "sh", "-c", script)
+        self.check_results(job)
+        self.check_results(self.cluster.json("rerun", job)["job_id"])
+
+    def test_status_and_users_work(self):
+        self.cluster.drigs("user", "create", "ann")
+        self.assertIn("ann", self.cluster.drigs("user", "list").stdout)
+        self.cluster.drigs("user", "delete", "ann", "--yes")
+        self.cluster.drigs("status")
+
     def test_problems_settings_and_the_removal_of_a_user_work(self):
         cluster = self.cluster
         self.assertIsInstance(cluster.json("status")["problems"], list)
@@ -204,8 +125,6 @@ class ControllerWithProtection(ControllerWithDatasets):
         cluster.drigs("user", "delete", "bob", "--yes")
         self.assertEqual([(it["user"], it["status"]) for it in cluster.json("jobs", job)], [("bob (removed)", "CANCELLED")])
 
-
-class ControllerWithResume(ControllerWithProtection):
     def test_a_reader_sees_the_curve_of_a_resumed_job(self) -> None:
         cluster = self.cluster
         script = """step=$((${DRIGS_RESTORE_STEP:-0} + 1)); echo weights >$DRIGS_CHECKPOINT_DIR/step-$step.bin
@@ -217,7 +136,7 @@ class ControllerWithResume(ControllerWithProtection):
         self.assertEqual([it["steps"] for it in task["curves"]], [[1, 2]])
 
 
-class WorkerWithRunLease(FailoverTest):
+class RunLease(FailoverTest):
     def start_job(self, controller_program=DRIGS, worker_program=DRIGS):
         """Starts a job on a worker that runs `worker_program`. A second worker is ready to take the job over."""
         cluster = self.start(workers=1, controllers=1, controller_program=controller_program)
@@ -248,16 +167,3 @@ class WorkerWithRunLease(FailoverTest):
 
     def test_new_worker_with_old_controller(self):
         self.check_job_freezes_and_moves(*self.start_job(controller_program=OLD_DRIGS))
-
-
-CASES = {
-    "3716d08": (WorkerWithoutStreams, ControllerWithoutStreams, WorkerWithoutRunLease),
-    "36a32717": (WorkerWithStreams, ControllerWithStreams, WorkerWithRunLease),
-    "9a5ebef8": (WorkerWithDatasets, ControllerWithDatasets, WorkerWithRunLease),
-    "2d8b398e": (WorkerWithProtection, ControllerWithProtection, WorkerWithRunLease),
-    "9044bca7": (WorkerWithProtection, ControllerWithResume, WorkerWithRunLease),
-}
-
-
-def load_tests(loader, _tests, _pattern):
-    return unittest.TestSuite(map(loader.loadTestsFromTestCase, CASES[os.environ["DRIGS_OLD_RELEASE"]]))

@@ -1,19 +1,15 @@
-"""A job on two machines resumes from the snapshots of a release, and never mixes the snapshots of two versions.
-
-`rolling-upgrade` runs this with a release's program as `DRIGS_OLD_BIN`, and its commit as `DRIGS_OLD_RELEASE`.
-"""
+"""A job on two machines resumes from the snapshots of the previous release, also while its workers have different versions."""
 
 import dataclasses
-import os
 import unittest
 
 from cluster import SLOW_RAFT, Cluster
-from drigs_testing import DRIGS, wait_for
+from drigs_testing import DRIGS, previous_release, wait_for
 from histories.generate import PLACES, History, Style
 from histories.lab import SharedLab
 from histories.run import Run
 
-OLD_DRIGS = os.path.abspath(os.environ["DRIGS_OLD_BIN"])
+OLD_DRIGS = previous_release.program()
 ONE_PATH = Style("one path", True, "none", "index", 0, "rank 0", "each rank")
 NUMBERED = dataclasses.replace(ONE_PATH, layout="directories")
 STYLES = [(ONE_PATH, PLACES[0]), (NUMBERED, PLACES[2]), (dataclasses.replace(NUMBERED, is_sharded=False, keep=1), PLACES[1])]
@@ -47,14 +43,10 @@ class TwoNodeCheckpoints(unittest.TestCase):
         self.act("requeue")
         self.finish()
 
-    def test_waits_for_the_second_worker(self):
+    def test_resumes_on_an_old_and_a_new_worker(self) -> None:
         self.upgrade(*self.cluster.controllers, self.first)
         self.save(3)
         self.act("requeue")
-        self.wait_until_stopped()
-        for run in self.ranks:
-            wait_for(lambda run=run: f"the remedy in:\n{self.explain(run)}", lambda run=run: "upgrade" in self.explain(run))
-        self.upgrade(self.second)
         self.finish()
 
     def finish(self):
@@ -79,9 +71,6 @@ class TwoNodeCheckpoints(unittest.TestCase):
     def act(self, command):
         self.cluster.drigs(command, *(run.jobs[-1] for run in self.ranks))
 
-    def explain(self, run):
-        return self.cluster.drigs("explain", run.jobs[-1]).stdout
-
     def wait_until_stopped(self):
         wait_for("the jobs to stop", lambda: all(self.cluster.state(run.jobs[-1]) in ("PENDING", "QUEUED") for run in self.ranks))
 
@@ -100,7 +89,3 @@ class TwoNodeCheckpoints(unittest.TestCase):
             return status["feature_level"] == status["members"][0]["feature_level"]
 
         wait_for("the feature level", has_risen)
-
-
-def load_tests(_loader, tests, _pattern):
-    return tests if os.environ["DRIGS_OLD_RELEASE"] == "9044bca7" else unittest.TestSuite()

@@ -1,21 +1,14 @@
-"""A released worker with attempts in every stage is upgraded in place, and all of them finish with their results.
-
-`rolling-upgrade` runs this with a release's program as `DRIGS_OLD_BIN`, and its commit as `DRIGS_OLD_RELEASE`.
-"""
+"""A worker of the previous release with attempts in every stage is upgraded in place, and all of them finish with their results."""
 
 import csv
-import os
 import random
 import signal
 import unittest
 
 from cluster import SLOW_RAFT, Cluster
-from drigs_testing import DRIGS, wait_for
+from drigs_testing import DRIGS, previous_release, wait_for
 from stalling_proxy import StallingProxy
 
-# How the worker of each release describes a setup. Earlier releases have no preparations, and keep their GPUs during uploads.
-SETUP_TEXTS = {"2d8b398e": "is in its setup", "9044bca7": "is setting up"}
-RELEASE = os.environ.get("DRIGS_OLD_RELEASE", "2d8b398e")
 GPU = ("-G", 1)
 # The array's earlier tasks are short, so the scheduler prefetches those behind the gated one.
 TASKS, GATED_TASK = 64, 60
@@ -34,7 +27,7 @@ class WorkerStages(unittest.TestCase):
         self.addCleanup(cluster.close)
         self.proxy = cluster.enter_context(StallingProxy(cluster.controllers[0].address))
         flags = ["--gpus", "simulated:6xT4", "--cpus", 100]
-        old = os.path.abspath(os.environ["DRIGS_OLD_BIN"])
+        old = previous_release.program()
         self.worker = cluster.add_worker(flags, {"DRIGS_PROXY": self.proxy.url}, program=old, inbound=True)
         # Both the test and the jobs see this directory.
         self.dir = self.worker.dir / "test"
@@ -83,7 +76,7 @@ class WorkerStages(unittest.TestCase):
 
     def hold_executing(self):
         self.submit("setup", *GPU, "--setup", f"{self.record('setup-command')}; {self.gate('setup')}")
-        self.reach("setup", lambda it: self.is_at_gate(it) and it not in self.runs(), SETUP_TEXTS[RELEASE])
+        self.reach("setup", lambda it: self.is_at_gate(it) and it not in self.runs(), "is setting up")
         for name in "running", "exited-while-down", "failed-while-down":
             self.submit(name, *GPU, middle=self.gate(name))
             self.reach(name, self.is_executing, "is running")
@@ -220,7 +213,3 @@ class WorkerStages(unittest.TestCase):
 
     def is_executing(self, name):
         return self.is_at_gate(name) and self.has(name, "shim.json") and not self.has(name, "exit.json")
-
-
-def load_tests(_loader, tests, _pattern):
-    return tests if RELEASE in SETUP_TEXTS else unittest.TestSuite()

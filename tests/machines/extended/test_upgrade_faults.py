@@ -1,11 +1,8 @@
-"""`drigs cluster upgrade` from the last release, with power cuts and with programs that crash.
+"""`drigs cluster upgrade` from the previous release, with power cuts and with programs that crash.
 
-The cases in which the feature level must rise start from the last release with a lower level. DRIGS_OLD_RELEASE selects an earlier
-release by its commit.
-
-Builds the release from git, unless DRIGS_OLD_BIN names its program, with {release} for its commit. DRIGS_TEST_CUTS selects seeds, as
-`FIRST-LAST`, and DRIGS_TEST_MACHINES the labs, `a` or `abc`. DRIGS_TEST_LABS labs run at once. A development build of the release
-loses its leader on a busy CPU, so run nothing else beside labs of three.
+Builds the release from git, unless DRIGS_OLD_BIN names its program. DRIGS_TEST_CUTS selects seeds, as `FIRST-LAST`, and
+DRIGS_TEST_MACHINES the labs, `a` or `abc`. DRIGS_TEST_LABS labs run at once. A development build of the release loses its leader on a
+busy CPU, so run nothing else beside labs of three.
 """
 
 import contextlib
@@ -18,29 +15,17 @@ import sys
 import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
-from drigs_testing import DRIGS, ROOT, wait_for
+from drigs_testing import DRIGS, previous_release, wait_for
 from drigs_testing.machines import Network
 
-# The feature level of each release that has machines, by commit, oldest first.
-LEVELS = {"9a5ebef8": 16, "2d8b398e": 20, "9044bca7": 25}
-RELEASE = os.environ.get("DRIGS_OLD_RELEASE", list(LEVELS)[-1])
 FIRST, LAST = map(int, os.environ.get("DRIGS_TEST_CUTS", "1-20").split("-"))
 LABS = os.environ.get("DRIGS_TEST_MACHINES", "a abc").split()
 NEW = "/var/tmp/new"
 # What the machines log as an upgrade proceeds. A cut follows one of these by a few seconds.
-STEPS = ["controller started", "upgrade finished", "restarting with the new program", "committed the program", "raised the cluster's"]
-
-
-def released_program(release):
-    if pattern := os.environ.get("DRIGS_OLD_BIN"):
-        return Path(pattern.format(release=release)).resolve()
-    source = ROOT / "target/releases" / release
-    source.mkdir(parents=True, exist_ok=True)
-    subprocess.run(["tar", "x"], input=subprocess.check_output(["git", "archive", release], cwd=ROOT), cwd=source, check=True)
-    subprocess.run(["cargo", "build", "--locked", "--bin", "drigs", "--target-dir", source / "target"], cwd=source, check=True)
-    return source / "target/debug/drigs"
+STEPS = ["controller started", "upgrade finished", "restarting with the new program", "committed the program"]
+# Follows them only if the new program has a higher feature level.
+RAISE = "raised the cluster's"
 
 
 @contextlib.contextmanager
@@ -86,9 +71,8 @@ class UpgradeFaults(unittest.TestCase):
         if os.geteuid() != 0:
             raise unittest.SkipTest("needs root")
         cls.new_level = int(re.search(r"feature level (\d+)", subprocess.check_output([DRIGS, "--version"], text=True))[1])
-        lower = [release for release, level in LEVELS.items() if level <= LEVELS[RELEASE] and level < cls.new_level]
-        cls.lower_release = RELEASE if RELEASE in lower else lower[-1]
-        cls.released, cls.lower_program = released_program(RELEASE), released_program(cls.lower_release)
+        cls.released = previous_release.program()
+        cls.level_rises = cls.new_level > previous_release.LEVEL
 
     def each(self, trial, cases):
         with ThreadPoolExecutor(int(os.environ.get("DRIGS_TEST_LABS", "3"))) as pool:
@@ -113,10 +97,10 @@ class UpgradeFaults(unittest.TestCase):
 
     def cut(self, names, seed):
         dice = random.Random(f"{names} {seed}")
-        step, delay = STEPS[seed % len(STEPS)], dice.uniform(0, 4)
-        must_rise = step.startswith("raised")
-        count = 1 if must_rise else dice.randint(1, len(names) * (2 if step == "upgrade finished" else 1))
-        with released_lab(names, self.lower_program if must_rise else self.released) as (machines, laptop, job):
+        steps = [*STEPS, RAISE] if self.level_rises else STEPS
+        step, delay = steps[seed % len(steps)], dice.uniform(0, 4)
+        count = 1 if step == RAISE else dice.randint(1, len(names) * (2 if step == "upgrade finished" else 1))
+        with released_lab(names, self.released) as (machines, laptop, job):
             victims = dice.choice([machines, [dice.choice(machines)]])
 
             def seen():
@@ -148,7 +132,7 @@ class UpgradeFaults(unittest.TestCase):
 
             wait_for("the machines to return to the release", is_undone, timeout=600, interval=2)
             versions = {it["version"] for it in wait_for("a leader", lambda: laptop.query("cluster", "status").get("members"))}
-            self.assertEqual(level(laptop), LEVELS[RELEASE])
+            self.assertEqual(level(laptop), previous_release.LEVEL)
             self.finish_upgrade(machines, laptop, job)
         return f"the agents returned to the release; controllers had {versions}"
 
@@ -167,8 +151,10 @@ class UpgradeFaults(unittest.TestCase):
         return "worked between the crashes, and with the corrected program"
 
     def test_the_release_is_refused_after_the_commit_and_replaced_when_it_joins(self):
-        old_level = LEVELS[self.lower_release]
-        with released_lab("a", self.lower_program) as ((a,), laptop, job):
+        if not self.level_rises:
+            self.skipTest("needs a feature level above that of the previous release")
+        old_level = previous_release.LEVEL
+        with released_lab("a", self.released) as ((a,), laptop, job):
             self.finish_upgrade([a], laptop, job)
             new = laptop.machines()["a"]["program"]
             state = a.dir / "state.json"
@@ -176,7 +162,7 @@ class UpgradeFaults(unittest.TestCase):
             local = a.drigs("join", "--program=/run/bin/drigs", program=NEW, root=True, check=False)
             self.assertIn(f"it supports feature level {old_level}, and the cluster's data is at", local.stderr)
             self.assertIn("rolled back", laptop.error("cluster", "upgrade", "/run/bin/drigs", program=NEW, timeout=900))
-            a.network.add("b", binary=self.lower_program).start("join", laptop.invite())
+            a.network.add("b", binary=self.released).start("join", laptop.invite())
             laptop.wait_for_roles(a="voter", b="copy")
             self.assertEqual(laptop.machines()["b"]["program"], new)
             laptop.check_data(job)
