@@ -46,7 +46,8 @@ class Artifacts(StagingTest):
             self.assertIn(f"remain on worker worker-1 in {worker.data}/finished/{job}.0.1/files", self.explain(job))
             self.assertEqual(self.read(job, "good"), "ok\n")
             jobs.append(job)
-        stored = worker.data / f"finished/{self.finish('COMPLETED', 'head -c 2M /dev/zero >big', '--artifacts', 'big')}.0.1"
+        discarding = self.finish("COMPLETED", "head -c 2M /dev/zero >big", "--artifacts", "big", "--discard-output")
+        stored = worker.data / f"finished/{discarding}.0.1"
         wait_for("the attempt to be archived", lambda: not any((worker.data / "attempts").iterdir()))
         worker.kill()
         worker.start()
@@ -68,7 +69,8 @@ class Artifacts(StagingTest):
             return job, worker.data / f"finished/{job}.0.1/files"
 
         kept = [run("COMPLETED", "true"), run("FAILED", "false", "--artifacts", "out"), run("FAILED", "false", "--retry", 1)]
-        gone = [run("COMPLETED", "true", "--artifacts", "out"), run("FAILED", "false", "--discard-output")]
+        kept.append(run("COMPLETED", "true", "--artifacts", "out"))
+        gone = [run("COMPLETED", "true", "--artifacts", "out", "--discard-output"), run("FAILED", "false", "--discard-output")]
         gone.append(run("FAILED", "rm model out; false"))
         wait_for("the attempts to be archived", lambda: not any((worker.data / "attempts").iterdir()))
         worker.kill()

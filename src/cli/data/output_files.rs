@@ -9,7 +9,7 @@ use drigs_client::api::output_files::{
 };
 use drigs_client::api::{JobDetail, TargetRef, level};
 use drigs_core::level::OUTPUT_FILES_LEVEL;
-use drigs_core::model::{Bytes, Collect as _, counted};
+use drigs_core::model::{Bytes, Collect as _, TaskState, counted};
 
 /// Maximum number of attempts and nodes that `drigs inspect` shows.
 const MAX_ROWS: usize = 8;
@@ -87,9 +87,13 @@ pub fn rows(report: &OutputReport, screen: &Screen<'_>) -> Vec<String> {
     rows
 }
 
-/// Prints one line that says how to fetch the output files that are kept for the job, if there are any.
+/// Prints one line that says how to fetch the output files that are kept for the job, if there are any. A job that has stored the
+/// artifacts that it names needs no hint.
 pub async fn print_hint(target: TargetRef, session: &mut Session<'_>) {
     let Ok(detail) = session.api.job(target.job(), session.consistency).await else { return };
+    if detail.job.status == TaskState::Completed && !detail.spec.remote().artifacts.is_empty() {
+        return;
+    }
     let Some(OutputReport { attempts: mut kept, more }) = find(target, &detail, session).await
     else {
         return;

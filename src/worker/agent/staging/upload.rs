@@ -17,9 +17,7 @@ use super::{
     output::OutputService,
     plan::Plan,
 };
-use crate::data::attempt_dir::{
-    AttemptDir, DataDir, EXPENDABLE, KEEP, create_private, output_files,
-};
+use crate::data::attempt_dir::{AttemptDir, DataDir, KEEP, create_private, output_files};
 use crate::system::env::JOB_USER;
 use drigs_client::api::blob::is_incomplete;
 use drigs_client::{
@@ -260,10 +258,6 @@ impl Upload {
         };
         // Usually only the first node of a gang writes results, and a job that did not succeed may not have got that far.
         let expects_all = plan.node == 0 && has_succeeded && !plan.optional_artifacts;
-        // A node of a gang cannot know that the others have succeeded.
-        let has_stored_all = has_succeeded
-            && plan.nodes == 1
-            && result.as_ref().is_ok_and(|it| it.missing.is_empty());
         let (problem, notes) = match result {
             Ok(walked) => (artifacts::describe_omissions(&walked, expects_all), walked.skipped),
             Err(error) => (Some(format!("cannot upload the artifacts: {error}")), Vec::new()),
@@ -274,12 +268,7 @@ impl Upload {
                 record_problem(outcome, EndReason::Exit, &problem);
                 mark(dir, KEEP).await;
             }
-            None => {
-                mark(dir, UPLOADED).await;
-                if has_stored_all {
-                    mark(dir, EXPENDABLE).await;
-                }
-            }
+            None => mark(dir, UPLOADED).await,
         }
         if outcome.reason == EndReason::Success
             && let Some(summary) = artifacts::summarize(&notes)

@@ -17,7 +17,7 @@ use crate::system::space::Amount;
 use crate::system::tree::Next;
 use drigs_client::blob::{Entry, Kind, output::Attributes};
 
-/// Name of an empty file that marks an attempt whose output files need not be kept.
+/// Name of an empty file that marks an attempt of a job with `--discard-output`.
 pub const EXPENDABLE: &str = "expendable";
 /// Name of an empty file that marks an attempt whose results could not be uploaded. It overrides [`EXPENDABLE`].
 pub const KEEP: &str = "keep";
