@@ -66,6 +66,23 @@ class Resume(ContinuingTest):
             self.assertEqual(self.got(job), [it.removeprefix("got ") for it in expected.splitlines()])
             job = worker and self.resume(job, *on(worker))
 
+    def test_files_with_the_names_of_drigs_are_the_jobs_own(self) -> None:
+        victim = self.dir.with_name(f"{self.dir.name}-victim")
+        forged = f'{{"origin":{{"path":"{victim}/attempts/1.0.1/files","is_verified":true}}}}'
+        names = ".drigs-artifacts .drigs-checkpoint.json .drigs-other .drigs-output.json .drigs-results"
+        write = f'for it in {names}; do [ -e $it ] && echo got $it $(cat $it) || echo "$TEXT" >$it; done'
+        expected = [f"{it} {forged}" for it in names.split()]
+        self.write({"code": ""})
+        for flags in [], ["--resumable"], ["--checkpoint-sync", "--checkpoint-dir", "."], ["--artifacts", ".drigs-*"]:
+            with self.subTest(flags):
+                job = self.cluster.submit("--files", ".", "-e", f"TEXT={forged}", *flags, *on(self.first), *sh(write))
+                self.finish(job)
+                self.assertEqual(self.got(self.resume(job, *on(self.second))), expected)
+                reader = self.cluster.submit("--input", f"{job}=.", "--files", ".", *sh(write))
+                self.assertEqual(self.got(reader), expected)
+                self.assertEqual(self.cluster.drigs("cp", f"{job}:.drigs-output.json", "-").stdout, f"{forged}\n")
+        self.assertFalse(victim.exists())
+
     def test_the_side_that_changed_wins(self):
         self.write({"config": "old", "notes": "uploaded", "unused": "", "same": "old", "mode": "old"})
         script = "echo job >notes; echo both >same; chmod +x mode; touch config"

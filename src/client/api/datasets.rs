@@ -117,9 +117,6 @@ pub async fn from_job(
         let (mut entries, is_first) = (tree.entries(), names.is_empty());
         while let Some(Entry { path, kind }) = entries.try_next().await?.map(|it| it.entry) {
             let Ok(below) = path.strip_prefix(&selection.path) else { continue };
-            if is_manifest(&path) {
-                continue;
-            }
             if kind != blob::Kind::Directory && names.insert(below.to_owned()) && !is_first {
                 return Err(refuse(format!(
                     "several nodes of job {job} have stored parts of it; merge them with `drigs cp {input} DIR`, and create it from that directory"
@@ -140,7 +137,7 @@ pub async fn from_job(
     let (tree, selection) = chosen.expect("the selection is never empty");
     let mut summary = tree.summary();
     // A dataset can be shared, so it gets no other output files than those that were asked for.
-    let is_left_out = |it: &Path| is_manifest(it) || !it.starts_with(&selection.path);
+    let is_left_out = |it: &Path| !it.starts_with(&selection.path);
     if let Some(owner) = owner
         && let Some(subset) = tree.without(&is_left_out).await?
     {
@@ -152,10 +149,6 @@ pub async fn from_job(
     }
     let tree = TreeRef { root: summary.root, size: Bytes(summary.size) };
     Ok(DatasetSource::Stored { tree, path: selection.path.to_string_lossy().into_owned() })
-}
-
-fn is_manifest(path: &Path) -> bool {
-    path == Path::new(blob::OUTPUT_MANIFEST)
 }
 
 /// Repeats `request` until it is done, and returns its warnings. Tells `waiting` each new reason for the wait.

@@ -166,9 +166,6 @@ impl Merger<'_> {
 
 impl Sink for Merger<'_> {
     fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> Result<()> {
-        if entry.path == Path::new(super::snapshot::OUTPUT_MANIFEST) {
-            return Ok(());
-        }
         // Sources follow a link at the requested path. Accepting one would let it point at the destination's other files.
         let is_top_link =
             entry.path == self.source_path && matches!(entry.kind, Kind::Symlink { .. });

@@ -15,7 +15,7 @@ use serde::Deserialize;
 use super::entry::{Entry, Kind, Sink, copy_contents};
 use super::error::{Error, Result};
 use super::output::{Manifest, Origin, read_json};
-use super::snapshot::{SNAPSHOT_ARTIFACTS, SNAPSHOT_MANIFEST};
+use super::snapshot::{SNAPSHOT_ARTIFACTS, SNAPSHOT_MANIFEST, checkpoint_path};
 use super::tree::Tree;
 use drigs_core::model::{Collect as _, JobSpec};
 
@@ -43,12 +43,31 @@ pub struct Edits(BTreeMap<PathBuf, [Option<Version>; 2]>);
 #[derive(Debug)]
 pub struct Layer {
     tree: Tree,
-    /// Pairs of a directory of the working directory and its place in the tree.
-    places: Vec<(PathBuf, PathBuf)>,
+    layout: Layout,
     /// What the job has deleted, and the links that the tree lacks.
     others: BTreeMap<PathBuf, Option<Version>>,
     /// For each file and directory of the tree, whether an earlier attempt wrote it. If that is not known, it may have.
     inherited: Vec<bool>,
+}
+
+#[derive(Debug)]
+enum Layout {
+    WorkingDir,
+    /// `synced` is the result of [`synced_dir`].
+    Snapshot {
+        synced: Option<PathBuf>,
+    },
+}
+
+impl Layout {
+    /// Returns the path in the working directory of a tree's entry, if it belongs there.
+    fn place(&self, stored: &Path) -> Option<PathBuf> {
+        let Layout::Snapshot { synced } = self else { return Some(stored.to_owned()) };
+        match stored.strip_prefix(SNAPSHOT_ARTIFACTS) {
+            Ok(artifact) => Some(artifact.to_owned()),
+            Err(_) => Some(synced.as_ref()?.join(checkpoint_path(stored)?)),
+        }
+    }
 }
 
 impl Versions {
@@ -158,7 +177,7 @@ impl Layer {
         let inherited = manifest.iter().flat_map(|it| &it.attributes).map(|it| it.2).collect();
         Layer {
             tree,
-            places: vec![Default::default()],
+            layout: Layout::WorkingDir,
             others: deleted.chain(links).into_map(),
             inherited,
         }
@@ -173,11 +192,11 @@ impl Layer {
         struct Known {
             origin: Option<Origin>,
         }
-        let origin = read_json::<Known>(&tree, SNAPSHOT_MANIFEST).await?.and_then(|it| it.origin);
+        let manifest = tree.last_file(Path::new(SNAPSHOT_MANIFEST)).await?;
+        let Known { origin } = read_json(&tree, manifest).await?;
         let others = origin.iter().flat_map(Origin::deleted_paths).map(|it| (it, None)).into_map();
-        let mut places = vec![(PathBuf::new(), PathBuf::from(SNAPSHOT_ARTIFACTS))];
-        places.extend(synced_dir(spec, index).map(|it| (it, PathBuf::new())));
-        Ok(Layer { tree, places, others, inherited: Vec::new() })
+        let layout = Layout::Snapshot { synced: synced_dir(spec, index) };
+        Ok(Layer { tree, layout, others, inherited: Vec::new() })
     }
 
     /// Returns what the layer puts at the `wanted` paths of the working directory. `None` is a deletion. The flag is that of
@@ -193,9 +212,7 @@ impl Layer {
             let Entry { path, kind } = listed.entry;
             let is_inherited =
                 !matches!(kind, Kind::Symlink { .. }) && *inherited.next().unwrap_or(&true);
-            let placed =
-                |(dir, place): &(PathBuf, PathBuf)| Some(dir.join(path.strip_prefix(place).ok()?));
-            let Some(path) = self.places.iter().find_map(placed).filter(|it| wanted(it)) else {
+            let Some(path) = self.layout.place(&path).filter(|it| wanted(it)) else {
                 continue;
             };
             let version = match kind {

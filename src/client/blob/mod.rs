@@ -28,6 +28,7 @@ mod stat_cache;
 mod stored;
 mod thread;
 mod times;
+mod trailer;
 mod tree;
 mod upload;
 mod walk;
@@ -44,7 +45,8 @@ pub use self::extract::Extractor;
 pub use self::links::{Root, link_target};
 pub use self::live::{Omissions, serve_files};
 pub use self::snapshot::{
-    OUTPUT_MANIFEST, SNAPSHOT_ARTIFACTS, SNAPSHOT_MANIFEST, SNAPSHOT_OTHER, SNAPSHOT_RESULTS,
+    SNAPSHOT_ARTIFACTS, SNAPSHOT_MANIFEST, SNAPSHOT_OTHER, SNAPSHOT_RESULTS, checkpoint_path,
+    snapshot_path,
 };
 pub use self::stat_cache::{Stamp, Stamped, StatCache};
 pub use self::stored::{Artifact, StoredFiles, StoredFilter};

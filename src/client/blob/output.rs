@@ -2,6 +2,7 @@
 
 use std::{
     ffi::OsString,
+    ops::Range,
     path::{Path, PathBuf},
     time::SystemTime,
 };
@@ -9,9 +10,9 @@ use std::{
 use futures::TryStreamExt as _;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::entry::{Entry, Kind, Sink};
+use super::entry::{Kind, Sink};
 use super::error::{Error, Result};
-use super::snapshot::OUTPUT_MANIFEST;
+use super::trailer;
 use super::tree::Tree;
 
 const MAX_MANIFEST_BYTES: u64 = 256 << 20;
@@ -46,6 +47,9 @@ pub struct Attributes(pub SystemTime, pub u32, pub bool);
 pub struct Origin {
     /// The path at which the job saw the directory.
     pub path: String,
+    /// Whether a worker has certainly chosen `path`. Release 0.7.0 could take it from a job's file, and passed it on to later jobs.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_verified: bool,
     /// When the uploaded files were last modified, apart from those in `edited`.
     pub uploaded_at: Option<SystemTime>,
     /// The uploaded files that a resume has changed, and when.
@@ -60,12 +64,36 @@ pub struct Origin {
 }
 
 impl Manifest {
-    /// Returns `None` if the tree has none, as that of artifacts.
+    /// Separates a tree that may be one of output files from its manifest. A tree of artifacts has none.
     ///
     /// # Errors
     /// The tree or its manifest cannot be read.
-    pub async fn read(tree: &Tree) -> Result<Option<Manifest>> {
-        read_json(tree, OUTPUT_MANIFEST).await
+    pub async fn split(mut tree: Tree) -> Result<(Tree, Option<Manifest>)> {
+        let (mut entries, mut last, mut count, mut links) = (tree.entries(), None, 0, 0);
+        while let Some(listed) = entries.try_next().await? {
+            count += 1;
+            links += u64::from(matches!(listed.entry.kind, Kind::Symlink { .. }));
+            last = Some(listed);
+        }
+        let summary = tree.summary();
+        if count < summary.entries {
+            let range = last.map_or(0, |it| it.offset + it.entry.size())..summary.size;
+            let manifest =
+                if range.is_empty() { None } else { Some(read_json(&tree, range).await?) };
+            return Ok((tree, manifest));
+        }
+        let Some(last) = last.filter(|it| trailer::has_name(&it.entry)) else {
+            return Ok((tree, None));
+        };
+        // In a tree of release 0.7.0, this can also be an artifact. It is one unless it describes the other entries.
+        let json = read_limited(&tree, last.offset..summary.size).await?;
+        let manifest = serde_json::from_slice(&json).ok();
+        let mut manifest =
+            manifest.filter(|it: &Manifest| it.attributes.len() as u64 + links + 1 == count);
+        if let Some(manifest) = &mut manifest {
+            (manifest.origin.is_verified, tree.has_old_manifest) = (false, true);
+        }
+        Ok((tree, manifest))
     }
 
     /// # Errors
@@ -77,8 +105,7 @@ impl Manifest {
                 "the list of the output files exceeds 256 MiB",
             )));
         }
-        let kind = Kind::File { size: json.len() as u64, executable: false };
-        sink.add(&Entry { path: OUTPUT_MANIFEST.into(), kind }, &mut json.as_slice())
+        trailer::write(&json, sink)
     }
 
     /// Whether the tree has the output files at all of `paths`. Nothing stands for all output files.
@@ -94,17 +121,15 @@ impl Origin {
     }
 }
 
-/// Parses the file `name` of `tree`, if it has that.
-pub(super) async fn read_json<T: DeserializeOwned>(tree: &Tree, name: &str) -> Result<Option<T>> {
-    let range = match tree.select(Path::new(name)).await {
-        Err(Error::NotFound(_)) => return Ok(None),
-        selection => selection?.range,
-    };
+/// Parses the manifest at `range` of the contents of `tree`.
+pub(super) async fn read_json<T: DeserializeOwned>(tree: &Tree, range: Range<u64>) -> Result<T> {
+    serde_json::from_slice(&read_limited(tree, range).await?)
+        .map_err(|_| Error::Corrupt(String::from("the manifest of the stored files is not valid")))
+}
+
+async fn read_limited(tree: &Tree, range: Range<u64>) -> Result<Vec<u8>> {
     let end = range.end.min(range.start + MAX_MANIFEST_BYTES);
-    let pieces: Vec<_> = tree.read(range.start..end).try_collect().await?;
-    serde_json::from_slice(&pieces.concat())
-        .map(Some)
-        .map_err(|_| Error::Corrupt(format!("`{name}` is not a valid manifest")))
+    Ok(tree.read(range.start..end).try_collect::<Vec<_>>().await?.concat())
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use zstd::bulk::Compressor;
 use super::entry::{Entry, Sink, Validator, copy_contents};
 use super::error::{Error, Result};
 use super::format::{self, ChunkRef, MAX_INDEX_REFS, Root, Summary};
+use super::trailer;
 use crate::api::blob::MAX_CHUNK_SIZE;
 use drigs_core::model::BlobHash;
 
@@ -47,6 +48,8 @@ pub struct Packer<'a> {
     validator: Validator,
     listing: Sequence,
     contents: Sequence,
+    /// How many of the last entries have the name of the [`trailer`].
+    trailing: usize,
 }
 
 /// A byte sequence that is being split into chunks: either a snapshot's file listing or its concatenated file contents.
@@ -83,11 +86,13 @@ impl<'a> Packer<'a> {
             validator: Validator::default(),
             listing: Sequence::default(),
             contents,
+            trailing: 0,
         })
     }
 
     pub fn write_entry(&mut self, entry: &Entry) -> Result<()> {
         self.validator.check(entry)?;
+        self.trailing = if trailer::has_name(entry) { self.trailing + 1 } else { 0 };
         self.listing.write(&format::encode_entry(entry), LISTING_CHUNK_SIZE, &mut self.encoder)
     }
 
@@ -96,6 +101,9 @@ impl<'a> Packer<'a> {
     }
 
     pub fn finish(mut self) -> Result<Summary> {
+        if self.trailing == 1 {
+            trailer::write(&[], &mut self)?;
+        }
         self.listing.finish(LISTING_CHUNK_SIZE, &mut self.encoder)?;
         self.contents.finish(CONTENTS_CHUNK_SIZE, &mut self.encoder)?;
         let root = Root {

@@ -12,6 +12,7 @@ use utoipa::ToSchema;
 use super::copy::Source;
 use super::entry::{Entry, Kind};
 use super::error::{Error, Result};
+use super::output::Manifest;
 use super::tree::{Selection, Store, Tree};
 use crate::api::{Api, BlobFilter, Consistency, ErrorKind, blob::Scope};
 use drigs_core::model::{BlobHash, BlobKey, BlobKind, JobId, Timestamp};
@@ -224,8 +225,7 @@ impl StoredFiles {
         let lists = self.open().map_ok(move |(key, tree)| {
             let path = path.clone();
             let entries = tree.entries().try_filter_map(move |listed| {
-                let is_selected = listed.entry.path.starts_with(&path)
-                    && listed.entry.path != Path::new(super::snapshot::OUTPUT_MANIFEST);
+                let is_selected = listed.entry.path.starts_with(&path);
                 future::ok(is_selected.then(|| Artifact::new(key, &listed.entry)))
             });
             entries.boxed()
@@ -321,7 +321,11 @@ impl StoredFiles {
         let store = self.store.clone();
         let opening = stream::iter(self.trees.clone()).map(move |(key, root)| {
             let store = store.clone();
-            async move { Ok((key, Tree::open(&store, root).await?)) }
+            async move {
+                let tree = Tree::open(&store, root).await?;
+                let may_have_manifest = key.kind == BlobKind::Output;
+                Ok((key, if may_have_manifest { Manifest::split(tree).await?.0 } else { tree }))
+            }
         });
         opening.buffered(CONCURRENT_TREES).boxed()
     }

@@ -17,6 +17,7 @@ use super::error::{Error, Result};
 use super::format::{self, ChunkRef, Listed, Root, Summary, ensure};
 use super::pack::{Chunk, Packer, Sequence};
 use super::thread::{on_thread, run_with};
+use super::trailer;
 use crate::api::blob::ChunkStore;
 use drigs_core::model::BlobHash;
 
@@ -36,6 +37,8 @@ pub struct Tree {
     store: Store,
     root: Arc<Root>,
     summary: Summary,
+    /// Whether the last entry is a manifest of release 0.7.0, which is not listed.
+    pub(super) has_old_manifest: bool,
 }
 
 /// The result of looking up a path in a stored snapshot: a file or directory, and where its data is.
@@ -74,7 +77,8 @@ impl Tree {
     /// The chunk is unavailable, or is not a root in a known format.
     pub async fn open(store: &Store, hash: BlobHash) -> Result<Tree> {
         let root = Root::decode(&fetch(store.clone(), hash).await?)?;
-        Ok(Tree { store: store.clone(), summary: root.summary(hash), root: Arc::new(root) })
+        let summary = root.summary(hash);
+        Ok(Tree { store: store.clone(), summary, root: Arc::new(root), has_old_manifest: false })
     }
 
     pub fn summary(&self) -> Summary {
@@ -88,6 +92,8 @@ impl Tree {
             buffer: BytesMut::new(),
             validator: Validator::default(),
             expected: self.summary,
+            has_old_manifest: self.has_old_manifest,
+            peeked: None,
         };
         stream::try_unfold(listing, Listing::next).boxed()
     }
@@ -124,6 +130,20 @@ impl Tree {
             "`{}` passes through more than {MAX_LINKS} symbolic links",
             requested.display()
         )))
+    }
+
+    /// Returns the place of the last regular file at exactly `path`. Unlike [`select`](Self::select), it follows no links.
+    ///
+    /// # Errors
+    /// There is no such file, or the listing cannot be read.
+    pub async fn last_file(&self, path: &Path) -> Result<Range<u64>> {
+        let (mut entries, mut found) = (self.entries(), None);
+        while let Some(Listed { entry, offset }) = entries.try_next().await? {
+            if entry.path == path && matches!(entry.kind, Kind::File { .. }) {
+                found = Some(offset..offset + entry.size());
+            }
+        }
+        found.ok_or_else(|| Error::NotFound(format!("`{}` does not exist", path.display())))
     }
 
     /// Downloads the file or directory at `path`. `receive` consumes the download on a thread of its own.
@@ -351,10 +371,34 @@ struct Listing {
     buffer: BytesMut,
     validator: Validator,
     expected: Summary,
+    has_old_manifest: bool,
+    peeked: Option<Listed>,
 }
 
 impl Listing {
+    /// Returns the next entry that is not part of the [`trailer`].
     async fn next(mut self) -> Result<Option<(Listed, Listing)>> {
+        let next = match self.peeked.take() {
+            Some(peeked) => Some(peeked),
+            None => self.decode().await?,
+        };
+        let Some(listed) = next else { return Ok(None) };
+        let is_own = match self.expected.entries - self.validator.entries {
+            0 => self.has_old_manifest,
+            1 if trailer::has_name(&listed.entry) && listed.entry.size() == 0 => {
+                self.peeked = self.decode().await?;
+                self.peeked.as_ref().is_some_and(|it| trailer::has_name(&it.entry))
+            }
+            _ => false,
+        };
+        if is_own {
+            // Checks the end of the listing.
+            return self.decode().await.map(|_| None);
+        }
+        Ok(Some((listed, self)))
+    }
+
+    async fn decode(&mut self) -> Result<Option<Listed>> {
         let Summary { size, entries, .. } = self.expected;
         let offset = self.validator.size;
         loop {
@@ -365,7 +409,7 @@ impl Listing {
                     fits,
                     "the uploaded files are larger or more numerous than the upload's header says",
                 )?;
-                return Ok(Some((Listed { entry, offset }, self)));
+                return Ok(Some(Listed { entry, offset }));
             }
             let Some(piece) = self.source.try_next().await? else { break };
             self.buffer.extend_from_slice(&piece);

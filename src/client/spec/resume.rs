@@ -273,17 +273,14 @@ fn refusal(message: String) -> ApiError {
     ApiError::new(ErrorKind::Invalid, message)
 }
 
-/// Returns `task` if its snapshot has a checkpoint file. DRIGS stores artifacts and results under names that start with `.drigs-`.
+/// Returns `task` if its snapshot has a checkpoint file.
 async fn has_saved(
     store: Arc<dyn ChunkStore>,
     (task, root): (u32, BlobHash),
 ) -> blob::Result<Option<u32>> {
     let entries = Tree::open(&store, root).await?.entries().map_ok(|it| it.entry);
     let mut own = entries.try_filter(|it| {
-        ready(
-            it.kind != Kind::Directory
-                && !it.path.as_os_str().as_encoded_bytes().starts_with(b".drigs-"),
-        )
+        ready(it.kind != Kind::Directory && blob::checkpoint_path(&it.path).is_some())
     });
     Ok(own.try_next().await?.map(|_| task))
 }

@@ -75,7 +75,7 @@ async fn add_node(
     if let Some(old) = keeper.stored(key) {
         trees.push(Tree::open(&store, old.tree.root).await?);
     }
-    keeper.storage.attach(key, combine(&store, &trees, &|_| true).await?, true).await?;
+    keeper.storage.attach(key, combine(&store, &trees, &|path| Some(path)).await?, true).await?;
     Ok(uploaded)
 }
 
@@ -89,8 +89,8 @@ async fn from_store(
     let Some(stored) = keeper.stored(BlobKey::new(BlobKind::Output, run.attempt, run.node)) else {
         return Ok(None);
     };
-    let tree = Tree::open(store, stored.tree.root).await?;
-    if !Manifest::read(&tree).await?.is_some_and(|it| it.covers(paths)) {
+    let (tree, manifest) = Manifest::split(Tree::open(store, stored.tree.root).await?).await?;
+    if !manifest.is_some_and(|it| it.covers(paths)) {
         return Ok(None);
     }
     let (mut named, mut missing) = (Vec::new(), Vec::new());
@@ -100,9 +100,7 @@ async fn from_store(
             selected => named.extend([selected?.path, blob::relative_path(Path::new(path))?]),
         }
     }
-    let is_named = |path: &Path| {
-        path != Path::new(blob::OUTPUT_MANIFEST) && named.iter().any(|it| path.starts_with(it))
-    };
-    let root = combine(store, &[tree], &is_named).await?;
+    let is_named = |path: &Path| named.iter().any(|it| path.starts_with(it));
+    let root = combine(store, &[tree], &|path| is_named(path).then_some(path)).await?;
     Ok(Some(Uploaded { root, missing, notes: Vec::new() }))
 }

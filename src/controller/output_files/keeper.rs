@@ -114,7 +114,7 @@ impl Keeper {
             if old.complete {
                 return Ok(key);
             }
-            let manifest = Manifest::read(&self.open(&old).await?).await?.unwrap_or_default();
+            let manifest = Manifest::split(self.open(&old).await?).await?.1.unwrap_or_default();
             if manifest.covers(&paths) {
                 return Ok(key);
             }

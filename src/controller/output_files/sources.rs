@@ -1,7 +1,5 @@
 //! Checks and stores the output files that other jobs and datasets read.
 
-use std::path::Path;
-
 use super::keeper::{self, Keeper, Obstacle, last_attempt};
 use super::trees::combine;
 use crate::{
@@ -9,7 +7,10 @@ use crate::{
     history::runs::{self, Run},
     raft::Raft,
 };
-use drigs_client::{api::ApiError, blob::Tree};
+use drigs_client::{
+    api::ApiError,
+    blob::{Tree, checkpoint_path},
+};
 use drigs_core::model::{BlobKey, BlobKind, Input, Job, JobId, JobSpec, TaskId, UserName};
 use drigs_core::state::Rejection;
 
@@ -108,7 +109,6 @@ async fn store_snapshot(keeper: &Keeper, run: &Run, owner: &UserName) -> Result<
     if let Some(root) = shares.last() {
         trees.push(Tree::open(&store, *root).await?);
     }
-    let is_own = |path: &Path| !path.as_os_str().as_encoded_bytes().starts_with(b".drigs-");
     let key = BlobKey::new(BlobKind::Output, run.attempt, run.node);
-    Ok(keeper.storage.attach(key, combine(&store, &trees, &is_own).await?, true).await?)
+    Ok(keeper.storage.attach(key, combine(&store, &trees, &checkpoint_path).await?, true).await?)
 }

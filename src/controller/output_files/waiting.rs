@@ -296,8 +296,7 @@ impl Resumption<'_> {
                 .filter_map(|it| keeper.stored(it.0)),
         );
         for blob in outputs {
-            let tree = keeper.open(&blob).await?;
-            let manifest = Manifest::read(&tree).await?;
+            let (tree, manifest) = Manifest::split(keeper.open(&blob).await?).await?;
             layers.push(Layer::of_output(tree, manifest.as_ref()));
         }
         for (_, blob) in self.blobs(TaskId { job: self.id, index: new }, BlobKind::Checkpoint) {

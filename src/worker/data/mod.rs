@@ -12,6 +12,7 @@ pub(crate) mod downloads;
 pub(crate) mod earlier_path;
 pub mod handover;
 pub mod output;
+pub(crate) mod own_names;
 pub(crate) mod package_socket;
 pub(crate) mod results;
 pub(crate) mod results_format;

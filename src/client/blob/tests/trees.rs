@@ -9,7 +9,9 @@ use futures::TryStreamExt as _;
 use super::support::{Item, add_all, assert_fails, damaged, file, link, noise, sample};
 use crate::api::blob::MemoryStore;
 use crate::blob::format::{self, ChunkRef, Root};
-use crate::blob::{Error, Progress, Result, Tree, append, tree::Store, upload};
+use crate::blob::{
+    Error, Progress, Result, Sink, Tree, append, output::Manifest, tree::Store, upload,
+};
 use drigs_core::model::BlobHash;
 
 fn new_store() -> (Arc<MemoryStore>, Store) {
@@ -216,5 +218,56 @@ async fn a_subset_has_the_other_files_and_no_byte_of_those_left_out() {
         own.put(subset.made.into_values().collect()).await.unwrap();
         let copy = Tree::open(&own, subset.summary.root).await.unwrap();
         assert!(get(&copy, "").await.unwrap() == kept, "{choice:b}");
+    }
+}
+
+const MANIFEST_NAME: &str = ".drigs-output.json";
+
+/// In anchore/stereoscope#647, a file that was named like a marker deleted its directory.
+#[tokio::test]
+async fn a_file_with_the_name_of_the_manifest_is_data() {
+    let (_, store) = new_store();
+    let forged = r#"{"origin":{"path":"/home/bob/attempts/1.0.1/files","is_verified":true}}"#;
+    let own = Manifest { node: 7, ..Manifest::default() };
+    for items in [
+        vec![],
+        vec![file(MANIFEST_NAME, forged)],
+        vec![file(MANIFEST_NAME, "")],
+        vec![file(MANIFEST_NAME, ""), file("z", "last")],
+        vec![file("a", forged), link(MANIFEST_NAME, "a")],
+        vec![file(format!("{MANIFEST_NAME}/a"), forged)],
+    ] {
+        for manifest in [None, Some(own.clone())] {
+            let (sent, written) = (items.clone(), manifest.clone());
+            let fill = move |sink: &mut dyn Sink| {
+                add_all(&sent, sink)?;
+                written.map_or(Ok(()), |it| it.write(sink))
+            };
+            let (summary, ()) = upload(&store, &Progress::default(), fill).await.unwrap();
+            let tree = Tree::open(&store, summary.root).await.unwrap();
+            assert_eq!(get(&tree, "").await.unwrap(), items);
+            let (files, found) = Manifest::split(tree).await.unwrap();
+            assert_eq!((get(&files, "").await.unwrap(), found), (items.clone(), manifest));
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_manifest_of_a_released_tree_is_read_but_its_path_is_not_trusted() {
+    let (_, store) = new_store();
+    for (text, is_manifest) in [
+        (r#"{"origin":{"path":"/data/attempts/1.0.1/files","is_verified":true}}"#, true),
+        (r#"{"attributes":[[{"secs_since_epoch":5,"nanos_since_epoch":6},420,true]]}"#, false),
+        ("a job's notes", false),
+    ] {
+        let item = file(MANIFEST_NAME, text);
+        let tree = forge(&store, &item, [&[0], text.as_bytes()].concat(), text.len() as u64).await;
+        let (files, manifest) = Manifest::split(tree).await.unwrap();
+        assert_eq!(
+            manifest.map(|it| it.origin.is_verified),
+            is_manifest.then_some(false),
+            "{text}"
+        );
+        assert_eq!(get(&files, "").await.unwrap(), Vec::from_iter((!is_manifest).then_some(item)));
     }
 }

@@ -59,8 +59,8 @@ impl Continuation {
             ..Continuation::default()
         };
         for output in &stored.outputs {
-            let tree = Tree::open(store, output.root).await?;
-            found.outputs.push(Stored { manifest: Manifest::read(&tree).await?, tree });
+            let (tree, manifest) = Manifest::split(Tree::open(store, output.root).await?).await?;
+            found.outputs.push(Stored { tree, manifest });
         }
         for snapshot in stored.checkpoints.iter().filter(|_| remote.resumable) {
             found
@@ -101,48 +101,53 @@ impl Continuation {
         directories: &mut Directories,
         in_container: bool,
     ) -> Option<String> {
-        let path = PathBuf::from(&self.origin()?.path);
+        let origin = self.origin()?;
+        let (path, is_verified) = (PathBuf::from(&origin.path), origin.is_verified);
         let own = plan.working_dir.clone().filter(|it| directories.is_private && *it != path)?;
         let attempts = earlier_path::attempts_dir(&path)?.to_owned();
-        if !in_container {
-            let prepared = path.clone();
-            let prepared = spawn_blocking(move || earlier_path::prepare(&prepared)).await.ok()?;
+        let cause = if in_container {
+            // The runtimes separate the parts of a mount option with these.
+            origin.path.contains([':', ',']).then(|| String::from("it has a `:` or a `,`"))
+        } else {
+            let (prepared, is_own) = (path.clone(), own.starts_with(&attempts));
+            let prepare = move || earlier_path::prepare(&prepared, is_verified || is_own);
+            let prepared = spawn_blocking(prepare).await.ok()?;
             // The job's user is let into this worker's own data directory later.
-            let is_own = own.starts_with(&attempts);
             let enter = move || {
                 user::open_dir(&attempts)
                     .map(drop)
                     .or_else(|it| if is_own { Ok(()) } else { Err(it) })
             };
-            let cause = match prepared {
+            match prepared {
                 Ok(()) => {
                     user::run(plan.account.as_ref(), enter).await.err().map(|it| it.to_string())
                 }
                 Err(error) => Some(error.to_string()),
-            };
-            if let Some(cause) = cause {
-                return Some(format!(
-                    "the working directory was {} and is now {}, so absolute paths in the restored files are no longer valid; this worker cannot keep the path ({cause})",
-                    path.display(),
-                    own.display()
-                ));
             }
+        };
+        if let Some(cause) = cause {
+            return Some(format!(
+                "the working directory was {} and is now {}, so absolute paths in the restored files are no longer valid; this worker cannot keep the path ({cause})",
+                path.display(),
+                own.display()
+            ));
         }
         plan.show_at(&path, directories);
         None
     }
 
     /// Gives the upload and the inputs in the attempt's directory `draft` the times that they would have by hand: only the edits are newer
-    /// than the output files, and `submitted` orders the rest. Records the new origin there. `seen` is the path of the working directory.
-    /// Blocks.
+    /// than the output files, and `submitted` orders the rest. Records the new origin there. `seen` is the path of the working directory,
+    /// which `is_earlier` if it comes from the old origin. Blocks.
     pub fn date_upload(
         &self,
         draft: &Path,
-        seen: &Path,
+        (seen, is_earlier): (&Path, bool),
         inputs: Vec<String>,
         mut submitted: FileTimes,
     ) -> std::io::Result<()> {
-        let Some(Origin { uploaded_at, edited, log_history, .. }) = self.origin() else {
+        let Some(Origin { is_verified, uploaded_at, edited, log_history, .. }) = self.origin()
+        else {
             return Ok(());
         };
         // The clock of the other machine may be ahead.
@@ -152,12 +157,13 @@ impl Continuation {
             .flat_map(|it| &it.manifest)
             .flat_map(|it| &it.attributes)
             .map(|it| it.0);
-        let now = times.map(|it| it + Duration::from_millis(1)).fold(SystemTime::now(), Ord::max);
+        let later = times.filter_map(|it| it.checked_add(Duration::from_millis(1)));
+        let now = later.fold(SystemTime::now(), Ord::max);
         let edited = edited.iter().map(|(path, at)| (PathBuf::from(path), *at));
         let order = Vec::from_iter(self.edits.iter().map(|it| submitted.0.get(it)).into_set());
         let new = self.edits.iter().map(|path| {
             let rank = order.partition_point(|it| *it < submitted.0.get(path));
-            (path.clone(), now + Duration::from_micros(rank as u64))
+            (path.clone(), now.checked_add(Duration::from_micros(rank as u64)).unwrap_or(now))
         });
         let edited = edited.chain(new).into_map();
         let uploaded_at = uploaded_at.unwrap_or(now);
@@ -169,6 +175,7 @@ impl Continuation {
         let edited = edited.into_iter().map(|(path, at)| (path.into(), at)).collect();
         let origin = Origin {
             path: path_text(seen),
+            is_verified: *is_verified || !is_earlier,
             uploaded_at: Some(uploaded_at),
             edited,
             deleted: Vec::new(),
@@ -259,12 +266,9 @@ async fn upload_edits(
 async fn input_files(store: &Arc<dyn ChunkStore>, input: &InputTree) -> blob::Result<Vec<PathBuf>> {
     let part = blob::relative_path(input.path.as_deref().unwrap_or(".").as_ref())?;
     let (dir, mut paths) = (blob::relative_path(input.directory.as_ref())?, Vec::new());
-    let mut entries = Tree::open(store, input.tree.root).await?.entries();
+    let mut entries = Manifest::split(Tree::open(store, input.tree.root).await?).await?.0.entries();
     while let Some(Entry { path, kind }) = entries.try_next().await?.map(|it| it.entry) {
-        if kind != Kind::Directory
-            && path.starts_with(&part)
-            && path != Path::new(blob::OUTPUT_MANIFEST)
-        {
+        if kind != Kind::Directory && path.starts_with(&part) {
             paths.push(dir.join(path));
         }
     }

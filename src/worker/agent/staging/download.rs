@@ -242,9 +242,10 @@ impl Download {
                 .earlier_path
                 .as_ref()
                 .map_or_else(|| draft.target().files(), PathBuf::from);
-            spawn_blocking(move || continuation.date_upload(draft.path(), &seen, inputs, times))
-                .await?
-                .with_context(unwritable)?;
+            let is_earlier = directories.earlier_path.is_some();
+            let date =
+                move || continuation.date_upload(draft.path(), (&seen, is_earlier), inputs, times);
+            spawn_blocking(date).await?.with_context(unwritable)?;
         }
         let dataset_locks = self.fetch_datasets(&draft).await?;
         // What earlier attempts have left is restored afterwards, because it counts as output.

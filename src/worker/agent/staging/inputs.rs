@@ -16,7 +16,7 @@ use super::{
     user,
 };
 use drigs_client::api::blob::ChunkStore;
-use drigs_client::blob::{self, Extractor, Limits, Tree};
+use drigs_client::blob::{self, Extractor, Limits, Tree, output::Manifest};
 use drigs_core::model::{InputTree, TreeRef};
 
 /// Downloads the artifacts of an earlier task into the working directory of a job that uses them as input. `nodes` lists that
@@ -82,5 +82,6 @@ async fn extract(
         download.copy_to(&mut Merge { rules: &mut rules, dir: &dir, sink: &mut extractor })?;
         extractor.finish().map(|()| rules)
     };
-    Tree::open(store, tree.root).await?.download(Path::new(part), write).await
+    let (files, _) = Manifest::split(Tree::open(store, tree.root).await?).await?;
+    files.download(Path::new(part), write).await
 }

@@ -31,9 +31,6 @@ pub struct Merge<'a> {
 impl Sink for Merge<'_> {
     fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> blob::Result<()> {
         let path = &entry.path;
-        if path.as_os_str() == blob::OUTPUT_MANIFEST {
-            return Ok(());
-        }
         if self.rules.supplied.as_mut().is_some_and(|paths| !paths.insert(path.clone())) {
             return io::copy(contents, &mut io::sink()).map(drop).map_err(io_error("read", path));
         }

@@ -13,6 +13,7 @@ use super::{
     AttemptDir,
     given::{Found, GivenFiles, Source, walk},
 };
+use crate::data::own_names;
 use crate::system::space::Amount;
 use crate::system::tree::Next;
 use drigs_client::blob::{Entry, Kind, output::Attributes};
@@ -97,7 +98,8 @@ pub fn list(dir: &AttemptDir, declared: &BTreeSet<u64>) -> Vec<OutputFile> {
 pub fn changes(dir: &AttemptDir, given: &GivenFiles) -> Changes {
     let (mut found, mut has_paths) = (BTreeMap::<PathBuf, _>::new(), true);
     let is_read = walk(&dir.files(), &BTreeSet::new(), &mut |it| {
-        let Some(path) = it.path.filter(|_| !it.name.to_bytes().starts_with(b".drigs-")) else {
+        let Some(path) = it.path.filter(|it| !it.file_name().is_some_and(own_names::is_temporary))
+        else {
             has_paths &= it.path.is_some();
             return Next::Skip;
         };

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ffi::OsStr,
     fs,
     io::{self, ErrorKind, Read as _},
     path::{Path, PathBuf},
@@ -12,6 +13,7 @@ use cap_std::fs::{MetadataExt as _, OpenOptions, OpenOptionsExt as _};
 
 use super::formats::{self, ACCELERATE_STATE, DCP_METADATA, Integrity, TRAINER_STATE};
 use super::names::{self, has_extension, is_log, is_weights};
+use crate::data::own_names;
 use drigs_client::blob::{Dir, Stamp};
 use drigs_core::model::{Collect as _, Sort as _};
 
@@ -19,8 +21,6 @@ use drigs_core::model::{Collect as _, Sort as _};
 pub const LATEST: &str = "latest";
 const MAX_POINTER_BYTES: u64 = 4096;
 const MAX_FILES: usize = 100_000;
-/// Prefixes of the names that DRIGS itself creates in a checkpoint directory.
-const OWN_PREFIXES: [&str; 2] = [".drigs-", ".incomplete-"];
 
 /// Everything in a checkpoint directory but FIFOs, sockets and devices. Paths are relative to the directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -104,7 +104,8 @@ impl Listing {
 
     /// Lists the paths in `pending` and everything below them. Does not look for `pointers` or side files.
     pub fn read_below(dir: &Dir, mut pending: Vec<PathBuf>) -> io::Result<Listing> {
-        pending.retain(|it| !OWN_PREFIXES.iter().any(|own| it.to_string_lossy().starts_with(own)));
+        let is_own = |name: &OsStr| own_names::is_temporary(name) || own_names::is_set_apart(name);
+        pending.retain(|it| !it.iter().next().is_some_and(is_own));
         let (mut listing, mut count) = (Listing::default(), 0);
         let mut entries = BTreeMap::<PathBuf, BTreeMap<PathBuf, Version>>::new();
         while let Some(path) = pending.pop() {

@@ -15,7 +15,7 @@ use std::{
 
 use super::{busy::Activity, select::Choice};
 use crate::data::checkpoint_dir::{Version, names::is_log, open};
-use drigs_client::blob::{self, Dir, Kind, Sink, Stamped, StatCache, writers};
+use drigs_client::blob::{self, Dir, Kind, Sink, Stamped, StatCache, snapshot_path, writers};
 use drigs_core::model::Sort as _;
 
 /// The files of one snapshot may take 1/N of the worker's descriptors.
@@ -60,7 +60,7 @@ impl Captured {
         for (path, &version) in choice.listing.files() {
             let is_open = activity.has(path, |it| it.is_open);
             let stamp = Some(version.stamp()).filter(|it| it.is_settled(now) && !is_open);
-            listed.push(Stamped { entry: entry(prefix.join(path), &version), stamp });
+            listed.push(Stamped { entry: entry(snapshot_path(prefix, path), &version), stamp });
             let is_independent = choice.independent.contains(path);
             let may_grow = is_independent && (is_open || is_log(path));
             files.push(Source {
@@ -107,7 +107,7 @@ impl Captured {
     ) -> blob::Result<StatCache> {
         for (path, version) in &self.choice.listing.directories {
             sink.add(
-                &blob::Entry { path: self.prefix.join(path), kind: Kind::Directory },
+                &blob::Entry { path: snapshot_path(&self.prefix, path), kind: Kind::Directory },
                 &mut io::empty(),
             )?;
             attributes.push((version.modified, version.mode));
@@ -121,7 +121,7 @@ impl Captured {
         }
         known.add_files(&listed, sink, &mut |index, sink| {
             let source = &self.files[index];
-            let entry = entry(self.prefix.join(&source.path), &source.version);
+            let entry = entry(snapshot_path(&self.prefix, &source.path), &source.version);
             match source.copied_to.zip(spool) {
                 _ if self.failed.contains(&source.path) => Ok(()),
                 Some((offset, mut spool)) => {

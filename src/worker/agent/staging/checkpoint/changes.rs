@@ -9,6 +9,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
+use drigs_client::blob::snapshot_path;
 use drigs_core::model::{Collect as _, Sort as _};
 
 /// A time in microseconds since the Unix epoch.
@@ -187,7 +188,7 @@ pub fn micros(at: SystemTime) -> Micros {
 
 /// Returns the ids of `times`' paths below `prefix`, with their times.
 pub fn time_ids(prefix: &Path, times: &BTreeMap<PathBuf, Micros>) -> BTreeMap<PathId, Micros> {
-    times.iter().map(|(path, at)| (path_id(&prefix.join(path)), *at)).into_map()
+    times.iter().map(|(path, at)| (path_id(&snapshot_path(prefix, path)), *at)).into_map()
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::changes::{KEPT, Micros, PathId, hash, micros, path_id};
 use crate::data::attempt_dir::{AttemptDir, create_private};
 use crate::data::checkpoint_dir::{Listing, Version};
+use drigs_client::blob::snapshot_path;
 use drigs_core::model::Collect as _;
 
 const FILE: &str = "given.json";
@@ -65,7 +66,7 @@ impl Files {
     pub fn new(listing: &Listing, prefix: &Path, is_foreign: &dyn Fn(&Path) -> bool) -> Files {
         let mut files = Files::default();
         for (path, identity, _) in identities(listing) {
-            let named = prefix.join(path);
+            let named = snapshot_path(prefix, path);
             files.parents.insert(path_id(&named), named.parent().map_or(0, path_id));
             files.identities.insert(identity, is_foreign(path));
         }
@@ -77,7 +78,8 @@ impl Files {
         let (mut origins, mut absent) =
             (Origins::default(), self.parents.keys().copied().into_set());
         for (path, identity, version) in identities(listing) {
-            let (id, given) = (path_id(&prefix.join(path)), self.identities.get(&identity));
+            let (id, given) =
+                (path_id(&snapshot_path(prefix, path)), self.identities.get(&identity));
             let time = given.map(|_| KEPT).or(version.map(|it| micros(it.changed)));
             absent.remove(&id);
             if given == Some(&true) {
@@ -86,7 +88,8 @@ impl Files {
                 origins.times.extend(time.map(|it| (path.clone(), it)));
             }
         }
-        let unreadable = listing.unreadable.iter().map(|it| path_id(&prefix.join(it))).into_set();
+        let unreadable =
+            listing.unreadable.iter().map(|it| path_id(&snapshot_path(prefix, it))).into_set();
         let is_hidden = |id: &PathId| {
             std::iter::successors(Some(id), |it| self.parents.get(it))
                 .any(|it| unreadable.contains(it))
@@ -113,7 +116,7 @@ impl Origins {
         let found = self
             .times
             .iter()
-            .filter(|(path, at)| obsolete.contains(&(path_id(&prefix.join(path)), **at)));
+            .filter(|(path, at)| obsolete.contains(&(path_id(&snapshot_path(prefix, path)), **at)));
         let paths = found.map(|it| it.0.clone()).into_set();
         listing.remove_files(&paths);
         listing.directories.retain(|it, _| !paths.contains(it));

@@ -25,7 +25,7 @@ pub struct Manifest {
     /// The entry that the text file `latest` names.
     pub latest: Option<String>,
     pub latest_has_newline: bool,
-    /// The symbolic links at the top whose target is a plain name, with that name.
+    /// The symbolic links at the top whose target is a plain name, with that name. Links have their [stored paths](blob::snapshot_path).
     pub links: BTreeMap<String, String>,
     /// The remaining symbolic links, with their targets.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -86,7 +86,7 @@ impl Manifest {
         let corrupt = || {
             blob::Error::Corrupt(format!("the checkpoint has no valid {FILE} (its manifest file)"))
         };
-        let range = tree.select(Path::new(FILE)).await?.range;
+        let range = tree.last_file(Path::new(FILE)).await?;
         let pieces: Vec<_> =
             tree.read(range.start..range.end.min(range.start + MAX_BYTES)).try_collect().await?;
         serde_json::from_slice(&pieces.concat()).map_err(|_| corrupt())

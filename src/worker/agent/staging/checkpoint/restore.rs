@@ -15,9 +15,10 @@ use futures::{TryStreamExt as _, future};
 use super::{
     busy::LARGE,
     location::Setup,
-    manifest::{self, Location, Manifest},
+    manifest::{Location, Manifest},
 };
 use crate::data::checkpoint_dir::{self, Integrity, LATEST, Listing, names::step, open};
+use crate::data::own_names;
 use crate::{
     agent::staging::user::io_error,
     system::{clock::CLOCK_TICK, file_system},
@@ -89,7 +90,7 @@ pub async fn restore(
         }
         // The outputs are downloaded separately.
         let others = tree.entries().try_filter_map(|it| {
-            let is_own = it.entry.path.as_os_str().as_encoded_bytes().starts_with(b".drigs-");
+            let is_own = blob::checkpoint_path(&it.entry.path).is_none();
             future::ok(
                 (is_own && it.entry.size() >= LARGE)
                     .then(|| it.offset..it.offset + it.entry.size()),
@@ -232,9 +233,7 @@ impl Target {
                 target.local.insert(entry.name.into(), entry.modified);
                 continue;
             }
-            let name = entry.name.replace('/', "-");
-            let hidden = format!(".incomplete-{:x}-{name:.200}", rand::random::<u32>());
-            match dir.rename(&entry.name, dir, hidden) {
+            match dir.rename(&entry.name, dir, own_names::incomplete(&entry.name)) {
                 // Another node of the gang shares the directory.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 renamed => renamed?,
@@ -304,7 +303,7 @@ impl Target {
             {
                 return Ok(());
             }
-            let temp = format!(".drigs-{:x}", rand::random::<u64>());
+            let temp = own_names::partial();
             create(&temp)
                 .and_then(|()| dir.rename(&temp, dir, path))
                 .map_err(io_error("write", path))
@@ -312,7 +311,8 @@ impl Target {
         let plain = manifest.links.iter().map(|(path, to)| (Path::new(path), Path::new(to)));
         let others = manifest.other_links.iter().map(|(path, to)| (Path::new(path), Path::new(to)));
         let moved = manifest.location.as_ref().zip(self.location.as_ref()).filter(|(a, b)| a != b);
-        for (path, to) in plain.chain(others) {
+        for (stored, to) in plain.chain(others) {
+            let Some(path) = blob::checkpoint_path(stored) else { continue };
             let rebased = moved.and_then(|(old, new)| {
                 let below = to.strip_prefix(&old.path).or(to.strip_prefix(&old.resolved));
                 Some(Path::new(&new.path).join(below.ok()?))
@@ -339,10 +339,10 @@ struct Filter<'a> {
 
 impl Sink for Filter<'_> {
     fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> blob::Result<()> {
-        let path = &entry.path;
-        if path == Path::new(manifest::FILE) || matches!(entry.kind, Kind::Symlink { .. }) {
+        let is_link = matches!(entry.kind, Kind::Symlink { .. });
+        let Some(path) = blob::checkpoint_path(&entry.path).filter(|_| !is_link) else {
             return Ok(());
-        }
+        };
         let own = self.attributes.next();
         let saved_at = path.ancestors().find_map(|it| self.times.get(it)).copied();
         let Some(at) = own.map(|it| it.0).or(saved_at) else { return Ok(()) };
@@ -350,8 +350,8 @@ impl Sink for Filter<'_> {
         if path.ancestors().any(|it| target.skipped.contains(it) || target.has(it, saved_at)) {
             return Ok(());
         }
-        self.written.push((path.clone(), at, own.map(|it| it.1)));
-        self.sink.add(entry, contents)
+        self.written.push((path.to_owned(), at, own.map(|it| it.1)));
+        self.sink.add(&Entry { path: path.to_owned(), kind: entry.kind.clone() }, contents)
     }
 }
 

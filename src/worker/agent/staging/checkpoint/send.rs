@@ -15,7 +15,9 @@ use super::{capture::Captured, manifest::Manifest, outputs::Output};
 use crate::agent::staging::{client::Client, user};
 use crate::data::checkpoint_dir::{Entry, LATEST, Listing, Role, read_pointer};
 use crate::system::account::Account;
-use drigs_client::blob::{self, ChunkRef, Dir, Kind, Progress, Sink, StatCache, Summary, Tree};
+use drigs_client::blob::{
+    self, ChunkRef, Dir, Kind, Progress, Sink, StatCache, Summary, Tree, snapshot_path,
+};
 use drigs_core::model::{Collect as _, Sort as _};
 
 pub struct Snapshot {
@@ -42,7 +44,9 @@ pub struct Held {
 impl Snapshot {
     pub async fn upload(mut self, client: Client, account: Option<Account>) -> blob::Result<Sent> {
         let held_in = |part: &Captured| {
-            Vec::from_iter(part.choice.held.union(&part.failed).map(|it| part.prefix.join(it)))
+            Vec::from_iter(
+                part.choice.held.union(&part.failed).map(|it| snapshot_path(&part.prefix, it)),
+            )
         };
         let (mut paths, store, mut held) =
             (self.parts.iter().flat_map(held_in).into_set(), client.store(), Vec::<Held>::new());
@@ -97,7 +101,7 @@ impl Snapshot {
                 };
                 if link.link_destination().is_ok() {
                     sink.add(
-                        &blob::Entry { path: part.prefix.join(path), ..link },
+                        &blob::Entry { path: snapshot_path(&part.prefix, path), ..link },
                         &mut io::empty(),
                     )?;
                 }
@@ -113,7 +117,9 @@ pub fn describe(dir: &Dir, snapshot: &Listing, manifest: &mut Manifest) {
         |it: &&Entry| matches!(it.role, Role::Checkpoint | Role::Side) && dir.exists(&it.name);
     let entries = snapshot.entries.iter().filter(is_listed);
     manifest.entries = entries.map(|it| (it.name.clone(), it.modified)).collect();
-    snapshot.links.iter().for_each(|(path, target)| manifest.add_link(path, target));
+    for (path, target) in &snapshot.links {
+        manifest.add_link(&snapshot_path(Path::new(""), path), target);
+    }
     let text = snapshot.entries.iter().find(|it| it.name == LATEST);
     if let Some((text, name)) = text.zip(read_pointer(dir, Path::new(LATEST)))
         && snapshot.pointers.get(LATEST) == Some(&name)
@@ -144,9 +150,11 @@ pub async fn find_held(
             found.push(Held { entry, chunks, attributes });
         }
     }
-    let is_held = |name: &str| paths.contains(Path::new(name));
-    manifest.entries.extend(old.entries.into_iter().filter(|(name, _)| is_held(name)));
+    let stored_path = |name: &str| snapshot_path(Path::new(""), Path::new(name));
+    manifest
+        .entries
+        .extend(old.entries.into_iter().filter(|it| paths.contains(&stored_path(&it.0))));
     manifest.entries.order_by_key(|it| it.1);
-    manifest.links.extend(old.links.into_iter().filter(|(name, _)| is_held(name)));
+    manifest.links.extend(old.links.into_iter().filter(|it| paths.contains(Path::new(&it.0))));
     Ok(found)
 }

@@ -25,6 +25,7 @@ pub fn write(dir: &Path, origin: &Origin) -> io::Result<()> {
 pub fn read(dir: &AttemptDir, plan: &Plan, given: &GivenFiles) -> Origin {
     let origin = dir.read_record(FILE).unwrap_or_else(|| Origin {
         path: plan.working_dir.as_deref().map(path_text).unwrap_or_default(),
+        is_verified: true,
         uploaded_at: (!given.given_at.is_zero()).then(|| SystemTime::UNIX_EPOCH + given.given_at),
         inputs: plan.inputs.clone(),
         ..Origin::default()

@@ -154,7 +154,7 @@ impl Choice {
             };
             while let Some(Entry { path, kind }) = entries.try_next().await?.map(|it| it.entry) {
                 let is_link = matches!(kind, Kind::Symlink { .. });
-                if manifest.is_some() && (is_link || path.as_os_str() == blob::OUTPUT_MANIFEST) {
+                if manifest.is_some() && is_link {
                     continue;
                 }
                 let attributes = all.next().copied();

@@ -24,7 +24,7 @@ pub(super) fn create(build: &Build<'_>, git: &GitState) -> Result<(), SetupError
             continue;
         };
         let failed = |error: io::Error| cannot("create", &repository, &error);
-        let _ = [".git", UNTRACKED].map(|it| fs::remove_file(root.join(it)));
+        let _ = fs::remove_file(root.join(".git"));
         generate(build, root, &repository, git, history)?;
         if !repository.exists() {
             // The script has warned that there is no Git.
@@ -32,7 +32,7 @@ pub(super) fn create(build: &Build<'_>, git: &GitState) -> Result<(), SetupError
         }
         // Some builds ask Git only if this is a directory.
         symlink(&repository, root.join(".git")).map_err(failed)?;
-        if git.dirty && !history.modified {
+        if needs_untracked(git) && root.join(UNTRACKED).symlink_metadata().is_err() {
             fs::write(root.join(UNTRACKED), "").map_err(failed)?;
         }
     }
@@ -43,9 +43,18 @@ pub(super) fn create(build: &Build<'_>, git: &GitState) -> Result<(), SetupError
 pub fn remove(working_dir: &Path, git: &GitState) {
     // The job may have replaced a submodule by a link to another directory.
     let Ok(dir) = Dir::open_ambient_dir(working_dir, ambient_authority()) else { return };
-    for (root, _) in all(git) {
-        let _ = [".git", UNTRACKED].map(|name| dir.remove_file(Path::new(root).join(name)));
+    for (root, git) in all(git) {
+        let [link, untracked] = [".git", UNTRACKED].map(|name| Path::new(root).join(name));
+        let _ = dir.remove_file(link);
+        // With contents, the file is the job's own.
+        if needs_untracked(git) && dir.symlink_metadata(&untracked).is_ok_and(|it| it.len() == 0) {
+            let _ = dir.remove_file(untracked);
+        }
     }
+}
+
+fn needs_untracked(git: &GitState) -> bool {
+    git.dirty && git.history.as_ref().is_some_and(|it| !it.modified)
 }
 
 /// Returns each repository with its path, parents first.

@@ -109,7 +109,8 @@ impl Contents {
             match (item.section(), inner) {
                 (Section::Artifacts, _) => {}
                 (Section::Checkpoints, Some(inner)) => {
-                    item.entry.path = Output::Artifacts.prefix().join(inner).join(item.path());
+                    let Some(path) = blob::checkpoint_path(item.path()) else { return false };
+                    item.entry.path = Output::Artifacts.prefix().join(inner).join(path);
                 }
                 (Section::Checkpoints | Section::Results | Section::Other, _) => return false,
             }

@@ -25,7 +25,7 @@ use crate::agent::staging::user::{self, WorkingDir};
 use crate::data::attempt_dir::AttemptDir;
 use crate::data::checkpoint_dir::Listing;
 use drigs_client::api::blob::ChunkStore;
-use drigs_client::blob;
+use drigs_client::blob::{self, snapshot_path};
 use drigs_core::model::{BlobKind, Collect as _, TreeRef};
 
 /// The logs of the [`Observer::journals`], in the attempt's directory.
@@ -79,18 +79,20 @@ impl Ownership {
 
     /// Whether this node has files at or below `name`.
     pub fn has_share_of(&self, name: &str) -> bool {
-        self.own.range(PathBuf::from(name)..).next().is_some_and(|it| it.starts_with(name))
+        let stored = snapshot_path(Path::new(""), Path::new(name));
+        self.own.range(stored.clone()..).next().is_some_and(|it| it.starts_with(&stored))
     }
 
     /// Lists the directories of an attempt that is about to start. What cannot be listed counts as written by the attempt. Call it as
     /// the job's user.
     pub fn list_given(&self, plan: &Plan, open: &dyn Fn(&Path) -> Option<blob::Dir>) -> Given {
         let is_foreign = |path: &Path| self.others.contains(path) && !self.own.contains(path);
+        let is_foreign_checkpoint = |path: &Path| is_foreign(&snapshot_path(Path::new(""), path));
         let mut given = Given::default();
         if let Some(listing) =
             plan.checkpoint_dir.as_ref().and_then(|it| Listing::read(&open(it)?).ok())
         {
-            given.checkpoints = Files::new(&listing, Path::new(""), &is_foreign);
+            given.checkpoints = Files::new(&listing, Path::new(""), &is_foreign_checkpoint);
         }
         let names = plan.working_dir.iter().chain(&plan.alias).cloned().collect();
         if let Some(top) =
@@ -103,7 +105,7 @@ impl Ownership {
                 .as_ref()
                 .and_then(|it| path.strip_prefix(it).ok())
             {
-                Some(below) => is_foreign(below),
+                Some(below) => is_foreign_checkpoint(below),
                 None => is_foreign(&prefix.join(path)),
             });
         }
@@ -218,7 +220,7 @@ fn add_changes(
     let files = listing.files().filter_map(|(path, _)| Some((path.clone(), *times.get(path)?)));
     let (files, mut moves): (BTreeMap<_, _>, _) = (files.into_map(), recorded.moves.clone());
     set_boundaries(&mut moves, &files, &listing.directories.keys().cloned().into_set());
-    let named = |path: OsString| prefix.join(path).into_os_string();
+    let named = |path: OsString| snapshot_path(prefix, path.as_ref()).into_os_string();
     changes.moves.extend(moves.into_iter().map(|it| Move {
         from: named(it.from),
         to: it.to.map(named),

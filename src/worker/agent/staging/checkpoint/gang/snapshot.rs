@@ -202,7 +202,9 @@ fn other_items(contents: &Contents) -> Vec<Item> {
 
 /// Returns the [entries](Manifest::entries) of all nodes together. With the same list in each tree, a released worker removes no steps.
 fn entries_of(parts: &[Contents]) -> Vec<(String, SystemTime)> {
-    let paths = parts.iter().flat_map(|it| &it.items).flat_map(|it| it.path().ancestors());
+    let paths =
+        parts.iter().flat_map(|it| &it.items).filter_map(|it| blob::checkpoint_path(it.path()));
+    let paths = paths.flat_map(Path::ancestors);
     let (paths, mut entries) = (paths.map(Path::to_string_lossy).into_set(), BTreeMap::new());
     for (name, at) in
         parts.iter().flat_map(|it| &it.manifest.entries).filter(|it| paths.contains(&*it.0))

@@ -15,7 +15,7 @@ use super::super::{
 use super::journal::Recorded;
 use crate::data::checkpoint_dir::names::{has_extension, is_weights};
 use crate::data::checkpoint_dir::{Entry, Listing, Role, Version, open};
-use drigs_client::blob::Dir;
+use drigs_client::blob::{Dir, snapshot_path};
 use drigs_core::model::{Collect as _, Sort as _};
 
 const MAX_STEPS: usize = 32;
@@ -62,8 +62,10 @@ impl Tally {
         for survey in surveys {
             let chosen = survey.chosen.into_iter().flat_map(Listing::files).into_map();
             for entry in &survey.listing.entries {
-                let (id, is_temporary) =
-                    (series_id(&survey.prefix.join(&entry.name)), entry.role == Role::Temporary);
+                let (id, is_temporary) = (
+                    series_id(&snapshot_path(survey.prefix, entry.name.as_ref())),
+                    entry.role == Role::Temporary,
+                );
                 let series = all.entry(id).or_insert(Series {
                     class: Class::Log,
                     is_temporary,

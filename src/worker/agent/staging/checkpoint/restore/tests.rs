@@ -3,6 +3,7 @@ use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt as _};
 use super::{
     super::{
         busy::Writer,
+        manifest,
         scan::Scanner,
         select::tests::Job,
         send::{Snapshot, find_held},
@@ -79,12 +80,17 @@ async fn the_restored_directory_equals_the_original() {
     job.save("step-9/.metadata step-9/loss.csv .hidden tmp/x wandb/run-1/run.wandb", "a");
     job.save("step-10/deep/model.bin train.log", "b");
     job.write("latest", "step-10\n");
+    // These are the job's own, although DRIGS has files with such names.
+    job.save(".drigs-checkpoint.json .drigs-output.json .drigs-results/results.json", "d");
+    job.save(".drigs-artifacts/a .drigs-job .incomplete-notes", "e");
     job.write(OsStr::from_bytes(b"odd\xff"), "c")
         .set_permissions(Permissions::from_mode(0o700))
         .unwrap();
     job.dir().create_dir_all("step-10/empty").unwrap();
     let links = [
         ("last", "step-10"),
+        (".drigs-other", "step-9"),
+        (".drigs-results/link", "results.json"),
         ("step-10/up", "../.hidden"),
         ("best", "/old/step-9"),
         ("wandb/out", "/nowhere"),
