@@ -21,7 +21,7 @@ from drigs import laptop
 from drigs.batch import Submission, submit_all
 from drigs.context import Origin, with_context
 from drigs.directory import is_about_origin
-from drigs.download import Artifact, extract, reporting_interruption
+from drigs.download import Artifact, extract, reporting_interruption, unchanged
 from drigs.errors import DrigsError, Invalid, JobFailed, NotFound, Unavailable, Unreachable
 from drigs.login import SavedUrls, saved_login
 from drigs.models import ComputeDevice, Ended, Job, JobStatus, WorkerInfo, read
@@ -639,19 +639,39 @@ class Client:
         checkpoint: bool = False,
         attempt: int | None = None,
         node: int | None = None,
+        overwrite: bool = False,
     ) -> None:
-        """Copies a stored file or directory, by default all artifacts, into `directory`. Each task of an array gets a subdirectory."""
-        self._extract(_path(job, "artifacts", "download"), {**_stored(path, checkpoint, attempt, node), **_owner_query(job)}, directory)
+        """Copies a stored file or directory, by default all artifacts, into `directory`. Each task of an array gets a subdirectory.
 
-    def download_code(self, job: str | Job, directory: StrPath) -> None:
-        """Copies the files that were uploaded with a job into `directory`."""
-        self._extract(_path(job, "artifacts", "download"), {"kind": "code", **_owner_query(job)}, directory)
+        Without `overwrite`, the job's unchanged upload replaces no different file. The rest is copied, and `FileExistsError` names those.
+        """
+        # A snapshot leaves out the uploaded files that the job has not touched.
+        self._extract(job, _stored(path, checkpoint, attempt, node), directory, overwrite or checkpoint)
 
-    def _extract(self, path: str, query: Query, directory: StrPath) -> None:
+    def download_code(self, job: str | Job, directory: StrPath, *, overwrite: bool = False) -> None:
+        """Copies the files that were uploaded with a job into `directory`. `overwrite` is as in `download`."""
+        self._extract(job, {"kind": "code"}, directory, overwrite)
+
+    def _extract(self, job: str | Job, selection: Query, directory: StrPath, overwrite: bool) -> None:
+        route, query = _path(job, "artifacts", "download"), {**selection, **_owner_query(job), "format": "tar"}
         name = f"warnings-{uuid.uuid4()}"
-        headers = {"Drigs-Warnings-File": name}
-        with self._transport.open("GET", path, query={**query, "format": "tar"}, headers=headers, silence=QUIET) as response:
-            extract(response, Path(directory), name)
+        with self._transport.open("GET", route, query=query, headers={"Drigs-Warnings-File": name}, silence=QUIET) as response:
+            upload, has_tasks = response.headers["Drigs-Upload"], response.headers["Drigs-Array"] == "true"
+
+            def edits(extracted: Path, different: list[Path]) -> list[Path]:
+                if upload != "stored":
+                    return different
+                try:
+                    with self._transport.open("GET", route, query={**query, "kind": "code"}, silence=QUIET) as code:
+                        return unchanged(code, extracted, different, has_tasks)
+                except NotFound:
+                    return []
+
+            kept = extract(response, Path(directory), name, None if overwrite or upload == "none" else edits)
+        if kept:
+            cause = "is just its unchanged upload" if upload == "stored" else "may be just its upload, which cannot be read"
+            names = ", ".join(repr(it.as_posix()) for it in kept)
+            raise FileExistsError(f"kept your different {names}, because the job's version {cause}; to replace them, pass overwrite=True")
 
     def create_dataset(
         self,

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import filecmp
+import hashlib
 import http.client
 import itertools
 import json
@@ -14,10 +16,10 @@ import sys
 import tarfile
 import tempfile
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import BinaryIO
+from typing import IO, BinaryIO
 
 from drigs.errors import DrigsError, Unreachable
 
@@ -47,10 +49,14 @@ def reporting_interruption() -> Iterator[None]:
         raise Unreachable(f"the download was interrupted ({error}); retry, or run `drigs cp` to see the cause") from error
 
 
-def extract(stream: BinaryIO, directory: Path, warnings_file: str | None = None) -> None:
+def extract(
+    stream: BinaryIO, directory: Path, warnings_file: str | None = None, keep: Callable[[Path, list[Path]], list[Path]] | None = None
+) -> list[Path]:
     """Merges a tar stream into `directory`. No existing file changes until the whole stream has arrived.
 
     The member named `warnings_file` is not extracted. It lists what the archive omits.
+    `keep` gets the directory with the extracted files, and the names of those that would replace different ones. It chooses the names
+    at which the existing files stay, and those are returned.
     """
     directory.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".drigs-partial-", dir=directory) as temporary:
@@ -64,7 +70,13 @@ def extract(stream: BinaryIO, directory: Path, warnings_file: str | None = None)
             for warning in json.loads(listed.read_bytes()):
                 warnings.warn(warning, stacklevel=4)
             listed.unlink()
-        for source, target in list(_moves(Path(temporary), directory)):
+        moves = {source.relative_to(temporary): (source, target) for source, target in _moves(Path(temporary), directory)}
+        kept: list[Path] = []
+        if keep and (different := sorted(name for name, (new, old) in moves.items() if os.path.lexists(old) and not _is_same(new, old))):
+            kept = keep(Path(temporary), different)
+        for name in kept:
+            del moves[name]
+        for source, target in moves.values():
             if target.is_file() and not source.is_symlink():
                 # Windows syncs only a file that is open for writing.
                 with source.open("r+b" if sys.platform == "win32" else "rb") as file:
@@ -73,6 +85,48 @@ def extract(stream: BinaryIO, directory: Path, warnings_file: str | None = None)
                 old_mode = target.stat().st_mode
                 source.chmod(old_mode & 0o666 | source.stat().st_mode & 0o111 & old_mode >> 2)
             source.replace(target)
+    return kept
+
+
+def unchanged(upload: BinaryIO, extracted: Path, names: Iterable[Path], has_tasks: bool) -> list[Path]:
+    """Returns those of the `names` in `extracted` that equal their member of the tar stream `upload`.
+
+    With `has_tasks`, each name starts with the directory of a task, which `upload` lacks.
+    """
+    copies: dict[Path, list[Path]] = {}
+    for name in names:
+        copies.setdefault(Path(*name.parts[has_tasks:]), []).append(name)
+    found: list[Path] = []
+    with reporting_interruption():
+        with tarfile.open(fileobj=upload, mode="r|") as archive:
+            for member in archive:
+                if (same_name := copies.get(Path(member.name))) and not member.isdir():
+                    contents = archive.extractfile(member) if member.isfile() else None
+                    version = _digest(contents) if contents else Path(member.linkname)
+                    found += [it for it in same_name if _version(extracted / it) == version]
+        upload.read()
+    return sorted(found)
+
+
+def _is_same(new: Path, old: Path) -> bool:
+    if new.is_symlink() or old.is_symlink():
+        return new.is_symlink() and old.is_symlink() and os.readlink(new) == os.readlink(old)
+    return os.access(old, os.R_OK) and filecmp.cmp(new, old, shallow=False)
+
+
+def _version(path: Path) -> Path | bytes:
+    """Returns the target of a link, or the hash of a file."""
+    if path.is_symlink():
+        return Path(os.readlink(path))
+    with path.open("rb") as file:
+        return _digest(file)
+
+
+def _digest(contents: IO[bytes]) -> bytes:
+    digest = hashlib.sha256()
+    while piece := contents.read(1 << 20):
+        digest.update(piece)
+    return digest.digest()
 
 
 def _write(archive: tarfile.TarFile, member: tarfile.TarInfo, root: Path) -> None:

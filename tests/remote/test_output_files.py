@@ -114,6 +114,60 @@ class Finding(OutputTest):
             self.assertEqual(self.read(job, "out/model", token=self.bob), "weights\n")
 
 
+class LocalEdits(OutputTest):
+    SCRIPT = "echo job >src/changed; cp code src/copy"
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        super().setUpClass()
+        cls.worker = cls.add_worker(has_tools=False)
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.write({"src/changed": "uploaded", "src/edited": "uploaded", "src/same": "uploaded"})
+
+    def edit(self, top: str = ".") -> None:
+        self.write({f"{top}/src/{name}": "local" for name in ("changed", "copy", "edited")})
+
+    def contents(self, top: str = ".") -> list[str]:
+        return [(self.dir / top / "src" / name).read_text().strip() for name in ("changed", "copy", "edited", "same")]
+
+    def test_only_the_unchanged_upload_is_held_back(self) -> None:
+        """rudiedirkx/rweb#50: a download undid local edits. leggedrobotics/kleinkram#2168: the summary did not say what was replaced."""
+        job = self.finished("--artifacts", ".", script=self.SCRIPT)
+        for words in [f"{job}:", "."], ["--from", "worker", f"{job}:", "."], [f"{job}:src", "."], [f"{job}:src/.", "src"]:
+            with self.subTest(words):
+                self.edit()
+                self.assertRegex(self.cluster.error("cp", *words), "kept your different `(src/)?edited`, because .* --overwrite")
+                self.assertEqual(self.contents(), ["job", "uploaded", "local", "uploaded"])
+        for words in [f"{job}:src/edited", "src"], [f"{job}:code", "src/edited"], ["--from", "code", f"{job}:src/edited", "src/edited"]:
+            self.assertIn("kept your different `edited`", self.cluster.error("cp", *words))
+        self.assertEqual(self.contents()[2], "local")
+        self.cluster.drigs("cp", "--overwrite", f"{job}:", ".")
+        self.assertEqual(self.contents(), ["job", "uploaded", "uploaded", "uploaded"])
+        self.cluster.drigs("cp", f"{job}:", ".")
+
+    def test_each_task_of_an_array_is_compared(self) -> None:
+        job = self.finished("--artifacts", "src", "--array", "0-1", script=self.SCRIPT)
+        self.edit("all/1")
+        self.assertIn("kept your different `1/src/edited`,", self.cluster.error("cp", f"{job}:src", "all"))
+        self.assertEqual([self.contents(f"all/{task}")[2] for task in (0, 1)], ["uploaded", "local"])
+
+    def test_a_reader_keeps_every_file_that_differs(self) -> None:
+        job = self.finished("--artifacts", "src", script=self.SCRIPT)
+        self.cluster.drigs("grant", job, "bob")
+        self.cluster.drigs("cp", f"{job}:", "fetched", token=self.bob)
+        self.cluster.drigs("cp", f"{job}:", "fetched", token=self.bob)
+        self.edit("fetched")
+        self.assertIn("only the job's owner can tell", self.cluster.error("cp", f"{job}:", "fetched", token=self.bob))
+        self.assertEqual(self.contents("fetched"), ["local", "local", "local", "uploaded"])
+
+    def test_a_job_without_an_upload_replaces_files(self) -> None:
+        self.finish(job := self.cluster.submit("--artifacts", "out", *sh("echo job >out")))
+        self.cluster.drigs("cp", f"{job}:out", "code")
+        self.assertEqual((self.dir / "code").read_text(), "job\n")
+
+
 class VanishingWorkers(OutputTest):
     @classmethod
     def setUpClass(cls):

@@ -60,6 +60,24 @@ class Python(ClusterTest):
     def finish(self, script, **settings):
         return self.client.wait(self.client.submit(["sh", "-ec", script], export="NONE", **settings), TIMEOUT, check=True)
 
+    def test_a_download_keeps_edits_to_uploaded_files(self) -> None:
+        Path("src").mkdir()
+        for array, top in ({}, Path("src")), ({"extra": {"array": "0-1"}}, Path("1/src")):
+            for name in "changed", "edited", "same":
+                Path("src", name).write_text("uploaded")
+            job = self.finish("printf job >src/changed", files="src", artifacts="src", **array)
+            self.client.download(job, "src")
+            for name in "changed", "edited":
+                (top / name).write_text("local")
+            with self.assertRaisesRegex(FileExistsError, f"kept your different '{top}/edited', because"):
+                self.client.download(job, "src")
+            self.assertEqual([(top / it).read_text() for it in ("changed", "edited")], ["job", "local"])
+            self.client.download(job, "src", overwrite=True)
+            self.assertEqual((top / "edited").read_text(), "uploaded")
+        Path("src/edited").write_text("local")
+        self.assertRaises(FileExistsError, self.client.download_code, job, ".")
+        self.assertEqual(Path("src/edited").read_text(), "local")
+
     def test_a_pipeline_with_files_inputs_and_a_secret(self):
         data = os.urandom(6 << 20)
         Path("data").write_bytes(data)

@@ -18,6 +18,7 @@ use clap::{Args, ValueEnum};
 use futures::{StreamExt as _, stream, stream::BoxStream};
 use serde_json::json;
 use tokio::{
+    runtime::Handle,
     signal::unix::{SignalKind, signal},
     time::{sleep, timeout},
 };
@@ -30,10 +31,12 @@ use self::{
 use crate::job::lookup::JobArg;
 use crate::setup::whoami;
 use crate::{
-    Failure, Screen, Session, context::failure::code, data::artifacts::StoredArgs, screen::progress,
+    Failure, Session, context::failure::code, data::artifacts::StoredArgs, screen::progress,
 };
 use drigs_client::api::{ApiError, ErrorKind, TargetRef};
-use drigs_client::blob::{self, Source, Sources, StoredFiles, StoredFilter, Walked};
+use drigs_client::blob::{
+    self, CopiedUpload, Source, Sources, StoredFiles, StoredFilter, Upload, Walked,
+};
 use drigs_core::model::{AttemptId, BlobKind, JobId, TaskId, TaskState, UserName, counted};
 
 /// How long to wait for the artifacts of a job whose command has just ended.
@@ -58,6 +61,9 @@ pub struct CpArgs {
     from: Option<Place>,
     #[command(flatten)]
     stored: StoredArgs,
+    /// Replace local files even with the job's unchanged upload, which undoes your edits since the submission
+    #[arg(long)]
+    overwrite: bool,
     /// Accepted as in cp; directories are always copied recursively
     #[arg(short = 'r', long = "recursive", short_alias = 'R', hide = true)]
     _recursive: bool,
@@ -178,7 +184,7 @@ async fn copy_finished(
         let stored = output.unwrap_or(stored);
         stored.require_any()?;
         let destination = Destination::new(&args.destination, source, stored.is_array)?;
-        return copy(stored.sources(path), destination, &mut session.screen).await;
+        return copy(stored.sources(path), destination, (target, args), session).await;
     }
     let destination = Destination::new(&args.destination, source, attempts.is_array)?;
     let (api, stored, node) = (session.api, reads_store.then_some(stored), args.stored.node);
@@ -186,7 +192,7 @@ async fn copy_finished(
     let is_stored = output.is_some();
     let finished =
         Finished { api, attempts, stored, output, path, node, used_worker: Arc::default() };
-    let mut copied = copy(finished.sources(), destination, &mut session.screen).await;
+    let mut copied = copy(finished.sources(), destination, (target, args), session).await;
     if let Err(failure) = &mut copied
         && failure.kind == Some(ErrorKind::Denied)
         && let Some(owner) = other_owner(target.job(), session).await?
@@ -271,7 +277,7 @@ async fn copy_running(
             // A copy to a pipe cannot start again, because part of it may already be written.
             let can_restart = !destination.is_stream();
             let sources = stream::iter(first).chain(sources).boxed();
-            let copied = copy(sources, destination, &mut session.screen).await;
+            let copied = copy(sources, destination, (target, args), session).await;
             copied.map_err(|failure| (failure, can_restart))
         }
     };
@@ -360,15 +366,27 @@ async fn finishes_soon(task: TaskId, session: &Session<'_>) -> bool {
 async fn copy(
     sources: BoxStream<'_, blob::Result<Source>>,
     destination: Destination,
-    screen: &mut Screen<'_>,
+    (target, args): (TargetRef, &CpArgs),
+    session: &mut Session<'_>,
 ) -> Result<Walked, Failure> {
+    let mut upload = None;
+    // A snapshot leaves out the uploaded files that the job has not touched.
+    if !args.overwrite && !args.stored.checkpoint && !destination.is_stream() {
+        let copied = CopiedUpload {
+            upload: Upload::find(session.api, target.job(), session.consistency).await?,
+            path: blob::relative_path(Path::new(&args.source.1))?,
+        };
+        upload = Some((copied, Handle::current()));
+    }
+    let screen = &mut session.screen;
     let (mut interrupt, mut terminate) =
         (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let (sources, feed) = Sources::new(sources);
     let copied = Arc::new(AtomicU64::new(0));
     let (counter, is_stream) = (copied.clone(), destination.is_stream());
     let is_stdout = destination.is_stdout;
-    let mut writing = Box::pin(blob::on_thread(move || destination.write(sources, &counter)));
+    let mut writing =
+        Box::pin(blob::on_thread(move || destination.write(sources, upload, &counter)));
     let transfer = async {
         let transfer = blob::run_with(feed, &mut writing);
         match is_stream {

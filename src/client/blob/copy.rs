@@ -62,6 +62,23 @@ struct Merger<'a> {
     report: Walked,
 }
 
+impl Placement {
+    /// Returns the path below the copied one of what is placed at `path`. `has_tasks` says that each task has a subdirectory, and
+    /// `is_file` that a single file is copied.
+    pub(super) fn below<'a>(
+        &self,
+        path: &'a Path,
+        has_tasks: bool,
+        is_file: bool,
+    ) -> Option<&'a Path> {
+        let mut rest = path.strip_prefix(&self.parent).ok()?.components();
+        if has_tasks {
+            rest.next();
+        }
+        rest.as_path().strip_prefix(if is_file { &self.file } else { &self.directory }).ok()
+    }
+}
+
 impl Source {
     /// Returns a source that copies a stored file or directory. `task` is its index if several tasks are copied.
     pub fn stored(tree: &Tree, selection: Selection, task: Option<u32>) -> Source {

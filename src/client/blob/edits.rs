@@ -23,7 +23,7 @@ use drigs_core::model::{Collect as _, JobSpec};
 const MAX_NAMED: usize = 5;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Version {
+pub(super) enum Version {
     File(blake3::Hash),
     Link(PathBuf),
     Directory,
@@ -201,7 +201,7 @@ impl Layer {
 
     /// Returns what the layer puts at the `wanted` paths of the working directory. `None` is a deletion. The flag is that of
     /// [`Self::inherited`].
-    async fn versions(
+    pub(super) async fn versions(
         &self,
         wanted: &(dyn Fn(&Path) -> bool + Sync),
     ) -> Result<BTreeMap<PathBuf, (Option<Version>, bool)>> {

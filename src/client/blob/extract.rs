@@ -23,8 +23,8 @@ use super::walk::open_child;
 /// It never writes through a symbolic link. New files get the umask's permissions and at most the executable bit of their source.
 #[derive(Debug)]
 pub struct Extractor {
-    destination: Dir,
-    temporary: Dir,
+    pub(super) destination: Dir,
+    pub(super) temporary: Dir,
     temporary_name: String,
     validator: Validator,
     /// The open parent directory of the last extracted file. It is cached because the next file usually goes there too.
@@ -58,6 +58,11 @@ impl Extractor {
     pub fn allow_external_links(mut self) -> Extractor {
         self.validator.allow_external_links = true;
         self
+    }
+
+    /// Whether the destination has a file or link at `path`.
+    pub fn would_replace(&self, path: &Path) -> bool {
+        self.destination.symlink_metadata(path).is_ok_and(|it| it.is_file() || it.is_symlink())
     }
 
     /// Merges the extracted files into the destination. Each existing file is replaced atomically.

@@ -20,6 +20,7 @@ mod format;
 pub mod fuzz;
 mod links;
 mod live;
+mod local_edits;
 pub mod log;
 pub mod output;
 mod pack;
@@ -44,6 +45,7 @@ pub use self::error::{Error, Result};
 pub use self::extract::Extractor;
 pub use self::links::{Root, link_target};
 pub use self::live::{Omissions, serve_files};
+pub use self::local_edits::{CopiedUpload, Upload};
 pub use self::snapshot::{
     SNAPSHOT_ARTIFACTS, SNAPSHOT_MANIFEST, SNAPSHOT_OTHER, SNAPSHOT_RESULTS, checkpoint_path,
     snapshot_path,

@@ -26,7 +26,7 @@ use super::{
 use drigs_client::api::{Api, Consistency, JobDetail, TargetRef, json::rfc3339};
 use drigs_client::blob::{
     self, Artifact, Entry, Placement, Sink as _, Source, Sources, StoredFiles, StoredFilter,
-    TarWriter,
+    TarWriter, Upload,
 };
 use drigs_core::model::{BlobKind, counted};
 
@@ -36,6 +36,10 @@ pub(super) const TAR: &str = "application/x-tar";
 const MAX_PAGE_NAME_BYTES: usize = 1 << 20;
 /// The request header that names a file for the warnings that arise after the response's headers are sent.
 const WARNINGS_FILE: &str = "drigs-warnings-file";
+/// The response header of an archive that says whether the caller can compare it with the job's upload.
+const UPLOAD: &str = "drigs-upload";
+/// The response header of an archive that says whether it has a directory for each task.
+const ARRAY: &str = "drigs-array";
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -161,16 +165,23 @@ pub(super) async fn download(
         path.file_name().map_or_else(|| format!("job-{target}").into(), ToOwned::to_owned);
     let is_file = selection.is_file && !stored.is_array && format.is_none();
     let length = selection.range.end - selection.range.start;
+    let mut layout = None;
     let bytes = if is_file {
         tree.read(selection.range)
     } else {
+        let upload = match Upload::find(&*api, target.job(), Consistency::default()).await? {
+            Upload::Absent => "none",
+            Upload::Stored(_) => "stored",
+            Upload::Private | Upload::NotStored => "unreadable",
+        };
+        layout = Some([(UPLOAD, upload), (ARRAY, if stored.is_array { "true" } else { "false" })]);
         name.push(".tar");
         let top = PathBuf::from(path.file_name().unwrap_or_default());
         let placement = Placement { parent: PathBuf::new(), directory: top.clone(), file: top };
         archive(stored.sources(path), placement, warnings_file)
     };
     let response = respond(bytes, name.as_bytes(), is_file.then_some(length), permit).await?;
-    Ok(with_warnings(response, warnings))
+    Ok(with_warnings((layout, response), warnings))
 }
 
 /// Returns a download named `name`, and holds `permit` until it ends. A single file has a `length`, and an archive has none.

@@ -8,14 +8,18 @@ use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
 
+use tokio::runtime::Handle;
+
 use crate::Failure;
 use drigs_client::blob::{
-    self, Dir, Entry, Error, Extractor, Kind, Limits, Placement, Sink, Sources, TarWriter, Walked,
+    self, CopiedUpload, Dir, Entry, Error, Extractor, Kind, Limits, Placement, Sink, Sources,
+    TarWriter, Walked,
 };
 
 pub struct Destination {
     output: Output,
     placement: Placement,
+    is_array: bool,
     pub is_stdout: bool,
 }
 
@@ -37,7 +41,14 @@ struct StreamSink<'a> {
     entries: &'a AtomicU64,
 }
 
-/// Wraps a reader or the destination of a copy, and counts the bytes that pass through it.
+/// Extracts the copied files, and notes those that will replace local ones.
+struct DirectorySink<'a> {
+    extractor: Extractor,
+    replacing: Vec<PathBuf>,
+    bytes: &'a AtomicU64,
+}
+
+/// Wraps a reader, and counts the bytes that pass through it.
 struct Counting<'a, T> {
     inner: T,
     bytes: &'a AtomicU64,
@@ -78,7 +89,7 @@ impl Destination {
                 Output::Directory(blob::open_dir(parent)?)
             }
         };
-        Ok(Destination { output, placement, is_stdout })
+        Ok(Destination { output, placement, is_array, is_stdout })
     }
 
     pub fn is_stream(&self) -> bool {
@@ -86,14 +97,32 @@ impl Destination {
     }
 
     /// Writes the job's files from `sources` to this destination, and adds to `count` the size of the extracted files, or the number
-    /// of files written to a stream. Blocks the thread.
-    pub fn write(self, sources: Sources, count: &AtomicU64) -> blob::Result<Walked> {
+    /// of files written to a stream. Local files are not replaced by an unchanged `upload`. Blocks the thread.
+    pub fn write(
+        self,
+        sources: Sources,
+        upload: Option<(CopiedUpload, Handle)>,
+        count: &AtomicU64,
+    ) -> blob::Result<Walked> {
         match &self.output {
             Output::Directory(dir) => {
-                let mut sink =
-                    Counting { inner: Extractor::new(dir, Limits::default())?, bytes: count };
-                let report = sources.copy_to(&self.placement, &mut sink)?;
-                sink.inner.finish()?;
+                let extractor = Extractor::new(dir, Limits::default())?;
+                let mut sink = DirectorySink { extractor, replacing: Vec::new(), bytes: count };
+                let mut report = sources.copy_to(&self.placement, &mut sink)?;
+                if let Some((upload, runtime)) = upload {
+                    let layout = (&self.placement, self.is_array);
+                    let kept = runtime.block_on(upload.keep_edits(
+                        &sink.extractor,
+                        &sink.replacing,
+                        layout,
+                    ))?;
+                    report.refused.extend(
+                        kept.map(|it| {
+                            format!("{it}. To replace local files anyway, add --overwrite")
+                        }),
+                    );
+                }
+                sink.extractor.finish()?;
                 Ok(report)
             }
             Output::Stream(out) => {
@@ -128,9 +157,12 @@ impl Sink for StreamSink<'_> {
     }
 }
 
-impl Sink for Counting<'_, Extractor> {
+impl Sink for DirectorySink<'_> {
     fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> blob::Result<()> {
-        self.inner.add(entry, &mut Counting { inner: contents, bytes: self.bytes })
+        if entry.kind != Kind::Directory && self.extractor.would_replace(&entry.path) {
+            self.replacing.push(entry.path.clone());
+        }
+        self.extractor.add(entry, &mut Counting { inner: contents, bytes: self.bytes })
     }
 }
 
