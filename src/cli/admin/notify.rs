@@ -11,7 +11,9 @@ use drigs_client::api::{
     SecretValue,
     notify::{MAX_URL_LEN, printable_name},
 };
-use drigs_core::model::{Collect as _, DestinationSettings, UserName, WebhookFormat};
+use drigs_core::model::{
+    Collect as _, DestinationSettings, UserName, WebhookFormat, text::strip_bom,
+};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum NotifyAction {
@@ -115,7 +117,7 @@ async fn set(args: SetArgs, session: &mut Session<'_>) -> Result<String, Failure
     let settings = DestinationSettings { all_users, users, alerts, from, domains, admins, format };
     settings.check(&name).map_err(|error| Failure::usage(error.to_string()))?;
     let input = secret_input::read("URL", 2 * MAX_URL_LEN as u64)?;
-    let url = input.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&input).trim_ascii();
+    let url = strip_bom(&input).trim_ascii();
     session.api.set_destination(name.clone(), settings, SecretValue(url.to_vec())).await?;
     Ok(name)
 }

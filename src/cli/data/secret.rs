@@ -5,7 +5,7 @@ use serde_json::json;
 
 use crate::{Failure, Session, Table, data::secret_input};
 use drigs_client::api::{SecretOwner, SecretValue, secret::check_name};
-use drigs_core::model::UserName;
+use drigs_core::model::{UserName, text::strip_bom};
 
 #[derive(Args, Clone, Debug)]
 pub struct SecretArgs {
@@ -85,7 +85,7 @@ pub async fn run(args: SecretArgs, session: &mut Session<'_>) -> Result<(), Fail
 /// multi-line value keeps it, because an SSH private key is invalid without it.
 fn read_value(name: &str) -> Result<SecretValue, Failure> {
     let input = secret_input::read(&format!("Value of {name}"), 2 * SecretValue::MAX_LEN as u64)?;
-    let text = input.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&input);
+    let text = strip_bom(&input);
     let end = text.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1);
     let is_one_line = !text[..end].contains(&b'\n');
     let value = SecretValue(if is_one_line { &text[..end] } else { text }.to_vec());

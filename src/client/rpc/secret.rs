@@ -8,6 +8,8 @@ use std::{
 use anyhow::{Context as _, anyhow, ensure};
 use clap::{ArgMatches, Args, Command, Error, FromArgMatches, parser::ValueSource};
 
+use drigs_core::model::text;
+
 /// The `--token` and `--token-file` flags. A flag overrides the environment; giving both flags or both variables is an error. If
 /// `GLOBAL` is true, the flags are also accepted after a subcommand.
 #[derive(Clone, Default)]
@@ -52,10 +54,10 @@ impl<const GLOBAL: bool> Secret<GLOBAL> {
 /// # Errors
 /// The token file is unreadable or empty.
 pub fn read_file(file: &Path) -> anyhow::Result<String> {
-    let text = std::fs::read_to_string(file)
-        .with_context(|| format!("cannot read the token in {}", file.display()))?;
-    // Some editors write a byte order mark.
-    let token = text.trim_start_matches('\u{feff}').trim();
+    let context = || format!("cannot read the token in {}", file.display());
+    let text = text::decode(&std::fs::read(file).with_context(context)?);
+    let text = text.map_err(|error| anyhow!("the token file {} {error}", file.display()))?;
+    let token = text.trim();
     ensure!(!token.is_empty(), "the token file {} is empty", file.display());
     Ok(token.to_owned())
 }

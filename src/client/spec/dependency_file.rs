@@ -403,7 +403,7 @@ fn uv_lock_of(dir: &(impl Source + ?Sized), file: &str) -> Option<String> {
 
 /// Returns the TOML text of a script's `script` block (<https://peps.python.org/pep-0723/>).
 pub fn inline_metadata(script: &str) -> Option<String> {
-    let lines = super::strip_bom(script).lines().skip_while(|line| *line != "# /// script");
+    let lines = script.lines().skip_while(|line| *line != "# /// script");
     let comments: Vec<&str> = lines.skip(1).map_while(|line| line.strip_prefix('#')).collect();
     let end = comments.iter().rposition(|line| *line == " ///")?;
     Some(comments[..end].join("\n"))

@@ -166,7 +166,7 @@ impl Lock {
 
     pub(super) fn parse(file: &str, text: &str) -> Result<Lock, String> {
         if file.ends_with("Pipfile.lock") {
-            let json = serde_json::from_str(super::strip_bom(text));
+            let json = serde_json::from_str(text);
             return Ok(Lock::of_pipenv(
                 &json.map_err(|error| format!("`{file}` is not valid JSON: {error}"))?,
             ));

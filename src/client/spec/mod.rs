@@ -60,10 +60,5 @@ pub use self::update::{Syntax, UpdateDraft, time_limit};
 pub use self::value::{Begin, begin, nonzero_seconds, past_time, priority, seconds};
 pub use self::value::{Nodes, array, signal};
 
-/// Removes a UTF-8 byte order mark, which would hide a `#!` line or a directive.
-pub fn strip_bom(text: &str) -> &str {
-    text.strip_prefix('\u{feff}').unwrap_or(text)
-}
-
 #[cfg(test)]
 mod tests;

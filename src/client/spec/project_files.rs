@@ -62,7 +62,6 @@ pub fn read_toml(dir: &(impl Source + ?Sized), name: &str) -> Result<Option<Tabl
 }
 
 pub fn parse(name: &str, text: &str) -> Result<Table, String> {
-    let text = super::strip_bom(text);
     text.parse().map_err(|error: toml::de::Error| {
         let before = text.as_bytes().iter().take(error.span().map_or(0, |span| span.start));
         let line = 1 + before.filter(|byte| **byte == b'\n').count();
@@ -83,6 +82,5 @@ pub fn read(dir: &(impl Source + ?Sized), name: &str) -> Result<Option<String>, 
         return Err(format!("`{name}` is larger than the limit of 16 MiB"));
     }
     // `pip freeze` in PowerShell writes UTF-16, and a script may have any encoding.
-    let text = drigs_core::model::text::decode(&bytes);
-    Ok(Some(text.unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned())))
+    Ok(Some(drigs_core::model::text::decode_lossy(&bytes)))
 }

@@ -9,6 +9,7 @@ use drigs_core::model::submit_context::{
 };
 use drigs_core::model::{
     Backend, BlobHash, Collect as _, IdempotencyKey, IndexSet, JobId, JobSpec, Launcher, Request,
+    text::decode,
 };
 
 /// A job to repeat: all of it, or one task.
@@ -82,8 +83,7 @@ impl Rerun<'_> {
             )));
         };
         let text = script::normalize(
-            str::from_utf8(&text)
-                .map_err(|_| Span::new(name).error("the script is not UTF-8 text"))?,
+            &decode(&text).map_err(|_| Span::new(name).error("the script is not UTF-8 text"))?,
         );
         let is_directive =
             |it: &&str| ["#DRIGS", "#SBATCH"].iter().any(|word| it.trim_start().starts_with(word));

@@ -100,7 +100,7 @@ impl Key {
             File::open(path)?.take(MAX_FILE_LEN).read_to_end(&mut bytes)?;
         }
         let text = Zeroizing::new(text::decode(&bytes).unwrap_or_default());
-        let key = BASE64_STANDARD.decode(text.trim_start_matches('\u{feff}').trim());
+        let key = BASE64_STANDARD.decode(text.trim());
         Ok(key.ok().map(SecretValue).and_then(Key::from_bytes))
     }
 

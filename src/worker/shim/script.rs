@@ -24,6 +24,7 @@ use drigs_core::model::{
         bash::{Bash, bash_env},
         script::{ScriptCommand, normalize},
     },
+    text::decode_lossy,
 };
 
 /// Python code that runs a copy of a submitted script, while the script sees a different path as its own. The code adds no names to
@@ -228,7 +229,8 @@ impl<'a> Script<'a> {
         let path = if keeps_typed { typed } else { original };
         let current = read_script(path);
         let is_identical = current.as_deref() == Some(text);
-        let is_unchanged = current.is_some_and(|current| normalize(&current) == text);
+        let is_unchanged =
+            current.is_some_and(|it| normalize(&decode_lossy(it.as_bytes())) == text);
         let (prefers_original, accepts_original) = match language {
             Language::Bash | Language::Zsh | Language::OtherShell => {
                 (is_unchanged, has_directory(original))

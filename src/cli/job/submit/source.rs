@@ -17,8 +17,7 @@ pub fn read_source<'a>(file: &'a str, args: &[String]) -> Result<Source<'a>, Inp
         "-" => ("stdin", read_text("stdin", &mut std::io::stdin())?),
         file => (file, read_named(file)?),
     };
-    let is_script =
-        spec::strip_bom(&text).starts_with("#!") || has_extension(file, &["sh", "bash"]);
+    let is_script = text.starts_with("#!") || has_extension(file, &["sh", "bash"]);
     if is_script && !is_spec_file(file) {
         return Ok(Source::Script { name, text });
     }

@@ -35,12 +35,10 @@ impl Patterns {
         let bytes = fs::read(file).map_err(|error| format!("cannot read `{shown}`: {error}"))?;
         let text = match file.ends_with(DRIGSIGNORE) {
             true => loosen(&text::decode(&bytes).map_err(|error| format!("`{shown}` {error}"))?),
-            false => {
-                text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into())
-            }
+            false => text::decode_lossy(&bytes),
         };
         let mut builder = GitignoreBuilder::new(".");
-        for (line, number) in text.trim_start_matches('\u{feff}').split('\n').zip(1..) {
+        for (line, number) in text.split('\n').zip(1..) {
             let line = line.strip_suffix('\r').unwrap_or(line);
             if !line.starts_with('#')
                 && to_glob(line).is_none_or(|glob| builder.add_line(None, &glob).is_err())
@@ -66,7 +64,7 @@ impl Patterns {
 
 /// Rewrites what a `.drigsignore` accepts beyond Git's syntax: CR line ends, indentation, trailing tabs and a leading `./`.
 fn loosen(text: &str) -> String {
-    let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
+    let text = text.replace("\r\n", "\n");
     let lines = text.split(['\r', '\n']).map(|line| {
         let line = if line.contains('\\') { line.trim_start() } else { line.trim() };
         let is_dotted = line.starts_with("./") || line.starts_with("!./");

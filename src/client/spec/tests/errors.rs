@@ -305,8 +305,9 @@ fn deep_nesting_and_alias_bombs_are_rejected() {
 
 #[test]
 fn a_byte_order_mark_is_ignored() {
+    let decode = |text: &str| drigs_core::model::text::decode(text.as_bytes()).unwrap();
     file(
-        "\u{feff}name: x\nresources: {gpus: 2}\nexecution: {entrypoint: ls}",
+        &decode("\u{feff}name: x\nresources: {gpus: 2}\nexecution: {entrypoint: ls}"),
         expect![[r#"
             command = ["ls"]
             env.DRIGS_DEFAULT_CPUS = "1"
@@ -315,7 +316,7 @@ fn a_byte_order_mark_is_ignored() {
         "#]],
     );
     script(
-        "\u{feff}#!/bin/bash\n#DRIGS -G 2\ntrue",
+        &decode("\u{feff}#!/bin/bash\n#DRIGS -G 2\ntrue"),
         expect![[r##"
             command = ["/bin/bash","-c","#!/bin/bash\n#DRIGS -G 2\ntrue","job.sh","a b","--lr=1"]
             env.DRIGS_DEFAULT_CPUS = "1"

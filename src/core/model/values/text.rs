@@ -8,11 +8,12 @@ pub struct DecodeError {
     pub line: usize,
 }
 
-/// Decodes UTF-8, or UTF-16 with a byte order mark, which PowerShell and Excel write.
+/// Decodes UTF-8, or UTF-16 with a byte order mark, which PowerShell and Excel write. The text has no byte order mark.
 ///
 /// # Errors
 /// The bytes are in another encoding. Legacy code pages cannot be told apart reliably, so none is guessed.
 pub fn decode(bytes: &[u8]) -> Result<String, DecodeError> {
+    let bytes = strip_bom(bytes);
     match bytes {
         [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
@@ -20,6 +21,19 @@ pub fn decode(bytes: &[u8]) -> Result<String, DecodeError> {
             .map(str::to_owned)
             .map_err(|error| error_after(&bytes[..error.valid_up_to()])),
     }
+}
+
+/// Like [`decode`], for a file that may have any encoding. What is not UTF-8 becomes U+FFFD.
+pub fn decode_lossy(bytes: &[u8]) -> String {
+    decode(bytes).unwrap_or_else(|_| String::from_utf8_lossy(strip_bom(bytes)).into_owned())
+}
+
+/// Removes the UTF-8 byte order mark, which an editor can have added more than once.
+pub fn strip_bom(mut bytes: &[u8]) -> &[u8] {
+    while let Some(rest) = bytes.strip_prefix("\u{feff}".as_bytes()) {
+        bytes = rest;
+    }
+    bytes
 }
 
 fn decode_utf16(bytes: &[u8], code_unit: fn([u8; 2]) -> u16) -> Result<String, DecodeError> {
@@ -36,9 +50,9 @@ fn error_after(valid: &[u8]) -> DecodeError {
     DecodeError { line: valid.split(|byte| *byte == b'\n').count() }
 }
 
-/// Converts CRLF and CR to LF, and removes a byte order mark and a Markdown code fence around the text. Line numbers do not change.
+/// Converts CRLF and CR to LF, and removes a Markdown code fence around the text. Line numbers do not change.
 pub fn normalize(text: &str) -> String {
-    let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
+    let text = text.replace("\r\n", "\n").replace('\r', "\n");
     without_code_fence(&text).unwrap_or(text)
 }
 
@@ -98,8 +112,15 @@ mod tests {
     }
 
     #[test]
+    fn only_a_leading_byte_order_mark_is_removed() {
+        assert_eq!(decode("\u{feff}a\u{feff}".as_bytes()).unwrap(), "a\u{feff}");
+        assert_eq!(decode(b"\xef\xbb\xbfa\n\xe9"), Err(DecodeError { line: 2 }));
+        assert_eq!(decode_lossy(b"\xef\xbb\xbfcaf\xe9"), "caf\u{fffd}");
+    }
+
+    #[test]
     fn normalizing_keeps_line_numbers() {
-        assert_eq!(normalize("\u{feff}```yaml\r\na\rb\n```\n"), "\na\nb\n");
+        assert_eq!(normalize("```yaml\r\na\rb\n```\n"), "\na\nb\n");
         assert_eq!(normalize("a: |\n ```\n b\n ```"), "a: |\n ```\n b\n ```");
     }
 

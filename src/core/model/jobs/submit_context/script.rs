@@ -91,10 +91,10 @@ pub fn original_path(
     Some(Path::new(files).join(inside.or(path.file_name().map(Path::new))?))
 }
 
-/// Removes a script's byte order mark and converts its line endings to LF. CRLF is always converted. A lone CR is converted only if
+/// Converts a script's line endings to LF. CRLF is always converted. A lone CR is converted only if
 /// the script's first line ends with one; otherwise it is assumed to be part of the script's content.
 pub fn normalize(text: &str) -> String {
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text).replace("\r\n", "\n");
+    let text = text.replace("\r\n", "\n");
     match text.chars().find(|c| matches!(c, '\r' | '\n')) {
         Some('\r') => text.replace('\r', "\n"),
         _ => text,
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn line_endings_are_normalized_and_data_is_kept() {
-        for text in ["a\r\nb\r\n", "a\rb\r", "\u{feff}a\nb\r\n"] {
+        for text in ["a\r\nb\r\n", "a\rb\r", "a\nb\r\n"] {
             assert_eq!(normalize(text), "a\nb\n");
         }
         assert_eq!(normalize("a\nprintf '\r'\n"), "a\nprintf '\r'\n");

@@ -80,7 +80,7 @@ pub fn name(line: &str) -> Option<String> {
 }
 
 fn split(text: &str) -> Vec<String> {
-    let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\t', " ");
+    let text = text.replace("\r\n", "\n").replace('\t', " ");
     let before = |line: &str, mark| line.split(mark).next().unwrap_or_default().trim().to_owned();
     let text = Vec::from_iter(text.split(['\r', '\n']).map(|it| before(&format!(" {it}"), " #")));
     let text = text.join("\n").replace("\\\n", " ");
