@@ -84,7 +84,7 @@ class Reruns(ProjectTest):
         self.write({str(index): text for index, text in enumerate(files)})
         job = self.cluster.submit("--files", ".", "-a", "0-5", *sh("cp $DRIGS_TASK_ID $DRIGS_RESULTS_FILE || true"))
         self.finish(job)
-        self.assertEqual([it["loss"] for it in self.results(job, "--sort", "loss", "--reverse")], ["3", "2", "1", "NaN", "", ""])
+        self.assertEqual([it["loss"] for it in self.results(job, "--sort", "loss", "--reverse")], ["3", "1", "NaN", "", "", ""])
         warnings = self.cluster.drigs("results", job).stderr.splitlines()
         causes = {1: "is not a JSON object", 3: "is not a JSON object", 4: "is larger than the limit of 4K"}
         for warning, (index, cause) in zip(warnings, causes.items(), strict=True):

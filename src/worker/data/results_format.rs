@@ -1,12 +1,12 @@
-//! Turns the text of a results file into values, and keeps every one that it can.
+//! Turns the text of a results file into values. The format is JSON, with `NaN`, `Infinity` and `-Infinity` as Python writes them.
 //!
 //! The messages quote no text of the file, because it may hold secrets and they are shown as a job's warning.
 
-use std::collections::BTreeMap;
+use std::{borrow::Cow, collections::BTreeMap};
 
 use serde_json::{Deserializer, from_str, value::RawValue};
 
-use drigs_core::model::{Collect as _, Results, Sort as _, counted};
+use drigs_core::model::{Collect as _, Results, Sort as _, counted, text::strip_bom};
 
 pub const VARIABLE: &str = "DRIGS_RESULTS_FILE";
 /// What messages call the results file.
@@ -14,42 +14,57 @@ pub const SUBJECT: &str = "$DRIGS_RESULTS_FILE";
 
 /// An object with a longer dotted name is left out. That also bounds the depth.
 const MAX_PREFIX: usize = 128;
+/// Finding that a part is invalid can take a pass over the rest of the file.
 const MAX_INVALID_PARTS: usize = 100;
+const NON_FINITE: [&str; 3] = ["NaN", "Infinity", "-Infinity"];
 
 type Object<'a> = BTreeMap<String, &'a RawValue>;
 /// `None` stands for `null`.
 pub type Values = BTreeMap<String, Option<String>>;
 
-/// Reads a sequence of JSON documents. A later value replaces an earlier one of the same name.
+/// Returns the text of a line or cell of a log. Any of them can have a byte order mark, because logs get concatenated.
+pub fn decode(bytes: &[u8]) -> Cow<'_, str> {
+    String::from_utf8_lossy(strip_bom(bytes))
+}
+
+/// Reads a sequence of JSON documents. A later value replaces an earlier one of the same name. An invalid document is skipped.
 pub fn parse(bytes: &[u8]) -> Results {
-    let (text, mut results) = (String::from_utf8_lossy(bytes), Results::default());
+    let mut results = Results::default();
     if str::from_utf8(bytes).is_err() {
         add_problem(&mut results, "is not UTF-8");
     }
-    let text = String::from_iter(text.split_inclusive('\n').map(quote_words));
+    let text = to_json(bytes);
     let (mut rest, mut values, mut invalid) = (text.trim_start(), Values::new(), Vec::new());
     let mut is_whole = true;
     loop {
         let mut documents = Deserializer::from_str(rest).into_iter::<&RawValue>();
-        let (document, length) = match documents.next() {
-            Some(Ok(raw)) => (flatten_document(raw.get(), &mut is_whole), documents.byte_offset()),
-            Some(Err(_)) | None => (None, rest.find("\n{").unwrap_or(rest.len())),
+        let next_object = || rest.find("\n{").unwrap_or(rest.len());
+        let (document, length, line) = match documents.next() {
+            Some(Ok(raw)) => {
+                (flatten_document(raw.get(), &mut is_whole), documents.byte_offset(), 1)
+            }
+            Some(Err(error)) => (None, next_object(), error.line()),
+            None => (None, 0, 1),
         };
-        values.extend(document.unwrap_or_else(|| {
-            invalid.push(text.len() - rest.len());
-            leading_members(&rest[..length])
-        }));
+        match document {
+            Some(document) => values.extend(document),
+            None => {
+                // An error at or after the end of the part means that its last line is cut off.
+                let line = line.min(rest[..length].trim_end().split('\n').count());
+                invalid.push((text.len() - rest.len(), line));
+            }
+        }
         rest = rest[length..].trim_start();
         if rest.is_empty() || invalid.len() == MAX_INVALID_PARTS {
             break;
         }
     }
-    if let Some(offset) = invalid.first() {
-        let line = text[..*offset].split('\n').count();
+    if let Some((offset, line)) = invalid.first() {
+        let line = text[..*offset].matches('\n').count() + line;
         add_problem(
             &mut results,
             &format!(
-                r#"is not a JSON object (from line {line}), so values may be missing; write one such as {{"loss": 0.25}}"#
+                r#"is not a JSON object (line {line}), so values may be missing; write one such as {{"loss": 0.25}}"#
             ),
         );
     }
@@ -68,23 +83,35 @@ pub fn parse(bytes: &[u8]) -> Results {
 /// Reads a line that is exactly one object and is not indented, as part of a larger document would be.
 pub fn parse_line(line: &str) -> Option<Values> {
     let line = Some(line).filter(|it| it.starts_with('{') && it.ends_with('}'))?;
-    parse_object(line).or_else(|| parse_object(&quote_words(line)))
+    parse_object(line).or_else(|| parse_object(&quote_non_finite(line)))
 }
 
 /// Calls `add` with each row of a file that is one JSON value: a list of objects, an object with such a list as its `log_history`, or
-/// another object. Returns whether it is one.
-pub fn parse_document(bytes: &[u8], add: &mut dyn FnMut(Values)) -> bool {
-    let text = String::from_utf8_lossy(bytes);
-    let is_valid = from_str::<&RawValue>(&text).is_ok();
-    let text = if is_valid { text } else { text.split_inclusive('\n').map(quote_words).collect() };
-    let list = match from_str::<Object<'_>>(&text).map(|it| it.get("log_history").copied()) {
+/// another object.
+///
+/// # Errors
+/// The file is something else. The message follows its name.
+pub fn parse_document(bytes: &[u8], add: &mut dyn FnMut(Values)) -> Result<(), String> {
+    let mut text = decode(bytes);
+    if from_str::<&RawValue>(&text).is_err() {
+        text = to_json(bytes).into();
+        if let Err(error) = from_str::<&RawValue>(text.trim_end()) {
+            let line = error.line();
+            return Err(format!("has a problem: line {line} is not valid JSON, or is incomplete"));
+        }
+    }
+    add_rows(&text, add).ok_or_else(|| String::from("is not a JSON object or a list of objects"))
+}
+
+fn add_rows(text: &str, add: &mut dyn FnMut(Values)) -> Option<()> {
+    let list = match from_str::<Object<'_>>(text).map(|it| it.get("log_history").copied()) {
         Ok(Some(history)) => history.get(),
-        Ok(None) => return parse_object(&text).map(add).is_some(),
-        Err(_) => &text,
+        Ok(None) => return parse_object(text).map(add),
+        Err(_) => text,
     };
     let rows = from_str::<Vec<&RawValue>>(list).ok();
     let rows = rows.filter(|all| all.iter().all(|it| it.get().starts_with('{')));
-    rows.map(|all| all.iter().filter_map(|it| parse_object(it.get())).for_each(add)).is_some()
+    rows.map(|all| all.iter().filter_map(|it| parse_object(it.get())).for_each(add))
 }
 
 fn parse_object(text: &str) -> Option<Values> {
@@ -127,20 +154,18 @@ pub fn fit(results: &mut Results, subject: &str, advice: &str) {
     }
 }
 
-/// Puts quotes around the words that JSON lacks, such as Python's `NaN` or the `.25` of `bc`. An empty value becomes `null`, and a byte
-/// order mark is removed.
-fn quote_words(line: &str) -> String {
-    let (mut rest, mut quoted) = (line.trim_start_matches('\u{feff}'), String::new());
+fn to_json(bytes: &[u8]) -> String {
+    bytes.split_inclusive(|it| *it == b'\n').map(|line| quote_non_finite(&decode(line))).collect()
+}
+
+/// Turns each [`NON_FINITE`] word outside a string into a string.
+fn quote_non_finite(line: &str) -> String {
+    let (mut rest, mut quoted) = (line, String::new());
     let (mut in_string, mut is_escaped) = (false, false);
     while let Some(next) = rest.chars().next() {
-        let is_end = |it: char| in_string || !(it.is_ascii_alphanumeric() || "+-._".contains(it));
-        let word = rest.split(is_end).next().filter(|it| !it.is_empty());
+        let word = NON_FINITE.into_iter().find(|it| !in_string && rest.starts_with(it));
         match word {
-            Some(word) if from_str::<&RawValue>(word).is_ok() => quoted.push_str(word),
             Some(word) => quoted.extend(["\"", word, "\""]),
-            None if !in_string && next == ':' && rest[1..].trim_start().starts_with([',', '}']) => {
-                quoted.push_str(":null")
-            }
             None => quoted.push(next),
         }
         in_string ^= next == '"' && !is_escaped;
@@ -148,13 +173,6 @@ fn quote_words(line: &str) -> String {
         rest = &rest[word.map_or(next.len_utf8(), str::len)..];
     }
     quoted
-}
-
-/// Returns the first members of a broken object. `json.dump` leaves one when it meets a value that it cannot write.
-fn leading_members(text: &str) -> Values {
-    let mut ends = text.rmatch_indices(',').take(MAX_INVALID_PARTS);
-    ends.find_map(|(end, _)| flatten_document(&format!("{}}}", &text[..end]), &mut true))
-        .unwrap_or_default()
 }
 
 /// Reads an object, or a table as pandas writes it: by columns or by rows. Its cells are named `COLUMN.ROW`, or `COLUMN` if there is
@@ -229,7 +247,7 @@ mod tests {
             ),
             ("{\"a\": 1, \"b\": 1, \"c\": 1}\r\n{\"a\": 2}{\"c\": null}\n", "a=2 b=1"),
             (r#"{"a":{"0":1},"b":{"0":2}}"#, "a=1 b=2"),
-            (r#"{"a": .25, "b": nan, "c": , "d": 3}"#, "a=.25 b=nan d=3"),
+            ("\u{feff}{\"a\": 1}\n\u{feff}{\"b\": NaN}", "a=1 b=NaN"),
             (r#"[{"a":1,"b":2}]"#, "a=1 b=2"),
             (r#"{"a":{"0":1,"1":2}}"#, "a.0=1 a.1=2"),
             (r#"[{"a":1},{"a":2}]"#, "a.0=1 a.1=2"),
@@ -240,14 +258,21 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_member_is_reported_and_the_others_are_kept() {
+    fn a_bad_part_is_reported_and_the_others_are_kept() {
         let large = format!(r#"{{"a": "{}", "b": 1}}"#, "x".repeat(Results::MAX_SIZE));
         let deep = format!(r#"{{"b": 1, "a": {}1{}}}"#, r#"{"":"#.repeat(5000), "}".repeat(5000));
         for (text, values, problem) in [
             ("", "", "is not a JSON object"),
             ("[1]", "", "is not a JSON object"),
-            (r#"{"a": 1, "b": "#, "a=1", "is not a JSON object"),
-            ("{\"a\": 1}\n{\"b\": \"cu\n{\"c\": NaN}", "a=1 c=NaN", "(from line 2)"),
+            (r#"{"a": 1, "b": "#, "", "is not a JSON object (line 1)"),
+            ("{\"a\": 1}\n{\"a\": 2, \"b\": 0.", "a=1", "(line 2)"),
+            ("{\"a\": 1}\n\n{\"a\": 2,\n{\"b\": 3}", "a=1 b=3", "(line 3)"),
+            ("\n{\n \"a\": 1,\n \"b\": .25,\n \"c\": 3\n}", "", "(line 4)"),
+            (r#"{"a": nan}"#, "", "(line 1)"),
+            (r#"{"a": NaNs}"#, "", "(line 1)"),
+            (r#"{"a": , "b": 1}"#, "", "(line 1)"),
+            ("{a: 1}", "", "(line 1)"),
+            ("{\"a\": 1}\n{\"b\": \"cu\n{\"c\": NaN}", "a=1 c=NaN", "(line 2)"),
             (r#"{"a": {"b": 1}, "a.b": 2}"#, "a.b=2", "names are taken"),
             (&deep, "b=1", "too long"),
             (&large, "b=1", "is larger than the limit of 4K"),

@@ -9,11 +9,11 @@ use std::{
 use super::{
     events::{self, Record},
     history::Mark,
-    section::{Budget, Section, step_of},
+    section::{Budget, Section},
     source::Source,
     table::Table,
 };
-use crate::data::results_format::{Values, parse_document, parse_line};
+use crate::data::results_format::{Values, decode, parse_document, parse_line};
 use drigs_core::model::Collect as _;
 
 /// The position of this attempt among those that have written sections.
@@ -21,8 +21,8 @@ pub const CURRENT: usize = usize::MAX;
 /// The size of one read of text. A longer line is skipped.
 const MAX_LINE_BYTES: u64 = 64 << 10;
 const MAX_DOCUMENT_BYTES: u64 = 32 << 20;
-/// Maximum number of places in a damaged line at which another line may start.
-const MAX_RESTARTS: usize = 16;
+/// The bytes of events that are read between two checks of the deadline.
+const EVENT_BATCH_BYTES: u64 = 64 << 10;
 
 /// Why a file is a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -178,8 +178,8 @@ impl Log {
         writer: Writer,
     ) -> io::Result<Result<Option<Format>, &'static str>> {
         let bytes = source.range(0, MAX_LINE_BYTES)?;
-        let text = String::from_utf8_lossy(&bytes);
-        let text = text.trim_start_matches('\u{feff}').trim_start();
+        let text = decode(&bytes);
+        let text = text.trim_start();
         let (first, second) = text.split_once('\n').unwrap_or((text, ""));
         let has_line = text.contains(['\r', '\n']) || bytes.len() as u64 == MAX_LINE_BYTES;
         Ok(Ok(Some(match self.kind {
@@ -245,7 +245,8 @@ impl State {
         reading: &mut Reading<'_>,
     ) -> io::Result<bool> {
         let mut reader = events::Reader::new(part.source, tags);
-        for _ in 0..1000 {
+        let batch_end = self.offset + EVENT_BATCH_BYTES;
+        while self.offset < batch_end {
             let at = self.offset;
             match reader.record(at, part.end)? {
                 Record::Event(event, next) => {
@@ -272,6 +273,12 @@ impl State {
                     });
                     self.offset = next;
                 }
+                Record::TooLarge(next) => {
+                    self.skipped.get_or_insert_with(|| {
+                        format!("has a record of more than 32M at byte {at}, which is skipped; any scalars in that record are missing")
+                    });
+                    self.offset = next;
+                }
                 Record::Lost => {
                     self.obstacle = Some(match at {
                         0 => String::from("is not a TensorBoard event file"),
@@ -289,17 +296,15 @@ impl State {
         let (bytes, is_last) = self.next_text(part)?;
         let ended = bytes.iter().rposition(|it| *it == b'\n').map_or(0, |at| at + 1);
         let length = if is_last && part.writer != Writer::Running { bytes.len() } else { ended };
-        for text in String::from_utf8_lossy(&bytes[..length]).split_inclusive('\n') {
-            let line = text.trim_start_matches('\u{feff}').trim_end();
+        for text in bytes[..length].split_inclusive(|it| *it == b'\n').map(decode) {
+            let line = text.trim_end();
             // In the results file, an indented line is part of a larger object.
             let line = if part.kind == Kind::Named { line.trim_start() } else { line };
-            let values = parse_line(line);
             let is_cut_off = !text.ends_with('\n') && part.writer == Writer::Failed;
-            if values.is_none() && !line.is_empty() && !is_cut_off {
-                self.skip(0, "is not one JSON object");
-            }
-            if let Some(values) = values.or_else(|| recover(line)) {
-                self.add_row(part.attempt, values, reading);
+            match parse_line(line) {
+                Some(values) => self.add_row(part.attempt, values, reading),
+                None if line.is_empty() || is_cut_off => {}
+                None => self.skip(0, "is not one JSON object"),
             }
             self.lines += u64::from(text.ends_with('\n'));
         }
@@ -367,17 +372,14 @@ impl State {
             return Ok(());
         }
         let attempt = self.ends.iter().find(|(_, end)| *end == size).map_or(CURRENT, |it| it.0);
-        let problem = if size > MAX_DOCUMENT_BYTES {
-            "is one JSON value of more than 32M; write JSON lines instead"
-        } else if parse_document(&source.range(0, size)?, &mut |it| {
-            self.add_row(attempt, it, reading)
-        }) {
-            return Ok(());
+        let result = if size > MAX_DOCUMENT_BYTES {
+            Err(String::from("is one JSON value of more than 32M; write JSON lines instead"))
         } else {
-            "is not a JSON object or a list of objects, or is incomplete"
+            parse_document(&source.range(0, size)?, &mut |it| self.add_row(attempt, it, reading))
         };
-        (self.sections, self.rows) = (old.sections, old.rows);
-        self.obstacle = Some(problem.to_owned());
+        if let Err(problem) = result {
+            (self.sections, self.rows, self.obstacle) = (old.sections, old.rows, Some(problem));
+        }
         Ok(())
     }
 
@@ -402,10 +404,4 @@ struct Part<'a> {
     end: u64,
     writer: Writer,
     kind: Kind,
-}
-
-/// Reads the end of a damaged line. A process can stop within a line, to which another then appends its first.
-fn recover(line: &str) -> Option<Values> {
-    let starts = line.match_indices("{\"").take(MAX_RESTARTS).filter(|_| line.starts_with('{'));
-    starts.filter_map(|(at, _)| parse_line(&line[at..])).find(|it| step_of(it).is_some())
 }

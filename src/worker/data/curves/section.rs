@@ -137,7 +137,7 @@ impl Section {
     }
 }
 
-pub fn step_of(values: &Values) -> Option<(&'static str, f64)> {
+fn step_of(values: &Values) -> Option<(&'static str, f64)> {
     AXES.into_iter().find_map(|axis| Some((axis, number(values.get(axis)?.as_deref()?)?.as_f64()?)))
 }
 

@@ -3,7 +3,7 @@
 use csv::{ByteRecord, ReaderBuilder, Trim};
 
 use super::section::{AXES, float};
-use crate::data::results_format::Values;
+use crate::data::results_format::{Values, decode};
 use drigs_core::model::Collect as _;
 
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ impl Table {
             lines += memchr::memchr_iter(b'\n', &bytes[counted..end - text.len()]).count() as u64;
             (counted, length) = (end - text.len(), end);
             if !is_comment(text) && record.iter().any(|it| !it.is_empty()) {
-                let cells = record.iter().map(|it| String::from_utf8_lossy(it).into_owned());
+                let cells = record.iter().map(|it| decode(it).into_owned());
                 let (values, problem) = self.row(cells.collect());
                 rows.push((lines, values, problem));
             }
@@ -49,7 +49,7 @@ impl Table {
 
     fn row(&mut self, mut cells: Vec<String>) -> (Option<Values>, Option<&'static str>) {
         // NumPy starts its header with `#`.
-        let first = cells[0].trim_start_matches(['\u{feff}', '#', ' ']).to_owned();
+        let first = cells[0].trim_start_matches(['#', ' ']).to_owned();
         let has_numbers = cells.iter().any(|it| it.parse::<f64>().is_ok_and(f64::is_finite));
         // A resumed run often writes its header again, and may have other columns.
         let is_name = |it: &String| !it.is_empty() && self.header.contains(it);

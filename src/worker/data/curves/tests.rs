@@ -8,7 +8,7 @@ use std::{
 use proptest::prelude::*;
 
 use super::{
-    events::checksum,
+    events::{MAX_MESSAGE_BYTES, checksum},
     history::Mark,
     log::{Kind, Log, Reading, Writer},
     summary::{Summary, summarize},
@@ -92,7 +92,7 @@ fn text(kind: Kind, text: &str) -> Log {
 fn lines_form_curves() {
     for (lines, expected) in [
         (
-            r#"{"a": 5, "lr": 1}|{"a": NaN}|{"a": null}|{"a": .5, "s": "x"}"#,
+            r#"{"a": 5, "lr": 1}|{"a": NaN}|{"a": null}|{"a": 0.5, "s": "x"}"#,
             "a/line 1=5 2=NaN 4=0.5",
         ),
         (
@@ -115,7 +115,6 @@ fn lines_form_curves() {
             r#"{"step": 1, "a": 1}|{"step": 2, "a": 2}|{"step": 3, "a": 0.§{"step": 2, "a": 7}"#,
             "a/step 1=1 2=7",
         ),
-        (r#"{"step": 1, "a": 1}|{"step": 3, "a": 0.{"step": 2, "a": 7}"#, "a/step 1=1 2=7"),
         (r#"{"a": 1}|{"a": 2}|§{"a": 3}"#, "a/line 1=1 2=2 3=3"),
         (r#"{"a": 1}|{"b": {"a": 2}|[1]|  {"a": 3}"#, ""),
         (r#"{"a": 123456, "k123456": 1}|{"a": 1234567, "k123456": 2}"#, "k******/line 1=1 2=2"),
@@ -132,6 +131,9 @@ fn a_named_log_is_read_by_its_contents() {
         "My run|Step,a|1,0.5|2,7",
         "My run,|,|STEP,a|1,0.5|2,7",
         "\u{feff}step;a\r|1;0.5\r|\r|2;7\r|",
+        "\u{feff}step,a|1,0.5|\u{feff}step,a|2,7|",
+        "\u{feff}{\"step\": 1, \"a\": 0.5}|\u{feff}{\"step\": 2, \"a\": 7}|",
+        "\u{feff}[{\"step\": 1, \"a\": 0.5}, {\"step\": 2, \"a\": 7}]",
         "step\ta\r1\t+.5\r2\t7.\r",
         ",  step,  a,note|0,  01,  0.5,\"x,|y\"|1,2,7e0,|,,,|",
         "#{\"t\": 1, \"u\": 2}|# step,a|1,0.5|2,7|",
@@ -170,7 +172,19 @@ fn what_is_not_read_is_reported() {
             "line 2 is not one JSON object",
         ),
         (&long, "a/step 1=1 2=2", "line 2 is longer than 64K"),
-        ("{|\"log_history\": [{\"step\": 1,", "", "or is incomplete"),
+        ("{|\"log_history\": [{\"step\": 1,", "", "line 2 is not valid JSON, or is incomplete"),
+        ("[|{\"a\": NaN},|{\"a\": nan}|]", "", "line 3 is not valid JSON"),
+        ("[1, 2]", "", "is not a JSON object or a list of objects"),
+        (
+            r#"{"step": 1, "a": 1}|{"step": 2, "a": .5}|{"step": 3, "a": 3}"#,
+            "a/step 1=1 3=3",
+            "line 2 is not one JSON object",
+        ),
+        (
+            r#"{"step": 1, "a": 1}|{"step": 3, "a": 0.{"step": 2, "a": 7}|{"step": 3, "a": 3}"#,
+            "a/step 1=1 3=3",
+            "line 2 is not one JSON object",
+        ),
     ] {
         let found = text(Kind::Named, log);
         assert_eq!(describe(&summary(&found)), curves, "{problem}");
@@ -227,6 +241,56 @@ fn scalars_are_read_in_every_encoding_and_beside_large_values() {
         "a/step 0=0.10000000149011612 1=0.1 2=-3 3=1.5 4=0 7=-inf"
     );
     assert_eq!((&*summary(&log).values["a"], log.problem()), ("-Infinity", None));
+}
+
+#[test]
+fn a_tensor_of_each_real_type_is_read_from_its_list_or_its_content() {
+    let plugin = field(9, &field(1, &field(1, b"scalars")));
+    let read = |kind: u8, values: &[u8]| {
+        let tensor = field(8, &[&[8, kind], values].concat());
+        let event = record(0, 0, &field(5, &value("a", &[&plugin[..], &tensor].concat())));
+        let log = read(Kind::Events, &[&event]);
+        (summary(&log).values.remove("a"), log.problem().is_some())
+    };
+    let minus_two = [&[0xfe][..], &[0xff; 8], &[1]].concat();
+    // The type, its list with one element, the raw element, and its value.
+    let cases: [(u8, &[u8], &[u8], &str); 13] = [
+        (1, &[45, 0, 0, 0xc0, 0x3f], &1.5_f32.to_le_bytes(), "1.5"),
+        (2, &field(6, &0.1_f64.to_le_bytes()), &0.1_f64.to_le_bytes(), "0.1"),
+        (3, &field(7, &minus_two), &(-2_i32).to_le_bytes(), "-2.0"),
+        (4, &[56, 0xfe, 1], &[0xfe], "254.0"),
+        (5, &field(7, &minus_two), &[0xfe, 0xff], "-2.0"),
+        (6, &field(7, &minus_two), &[0xfe], "-2.0"),
+        (9, &field(10, &minus_two), &(-2_i64).to_le_bytes(), "-2.0"),
+        (10, &[88, 1], &[1], "1.0"),
+        (14, &field(13, &[0xc0, 0x7f]), &[0xc0, 0x3f], "1.5"),
+        (17, &field(7, &[0xfe, 0xff, 3]), &[0xfe, 0xff], "65534.0"),
+        (19, &field(13, &[1]), &[1, 0], "5.960464477539063e-8"),
+        (22, &[0x80, 1, 7], &7_u32.to_le_bytes(), "7.0"),
+        (23, &[0x88, 1, 7], &7_u64.to_le_bytes(), "7.0"),
+    ];
+    for (kind, list, raw, expected) in cases {
+        for values in [list, &field(4, raw)] {
+            assert_eq!(read(kind, values), (Some(expected.to_owned()), false), "{kind}");
+        }
+        for values in [list.repeat(2), field(4, &raw.repeat(2))] {
+            assert_eq!(read(kind, &values), (None, true), "{kind}");
+        }
+    }
+}
+
+#[test]
+fn only_a_record_above_the_limit_is_skipped_and_that_is_reported() {
+    for (margin, expected) in [(100, "a/step 1=1 2=2 3=3"), (0, "a/step 1=1 3=3")] {
+        let video = value("video", &field(4, &vec![7; MAX_MESSAGE_BYTES as usize - margin]));
+        let large = record(1, 2, &field(5, &[video, simple("a", 2.0)].concat()));
+        let log = read(Kind::Events, &[&[events(0, "a:1=1"), large, events(2, "a:3=3")].concat()]);
+        assert_eq!(describe(&summary(&log)), expected);
+        assert_eq!(
+            log.problem().map(|it| it.contains("more than 32M")),
+            (margin == 0).then_some(true)
+        );
+    }
 }
 
 /// Collectors gave up at a damaged record (kubeflow/katib#924), or took one that was cut off for damage (tensorflow/tensorboard#3194).
