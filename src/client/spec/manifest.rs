@@ -3,6 +3,7 @@
 use serde_json::Value as Json;
 use toml::{Table, Value};
 
+use super::list_key::{self, list, option, tuple};
 use super::project_files::{PYPROJECT, Source, beside, lookup, parse, read, read_toml};
 
 /// The packaging files of one directory.
@@ -74,8 +75,9 @@ impl Manifest {
             &["tool", "poetry"],
             &["tool", "pdm"],
         ];
-        let project = project.map(|it| self.get(&["project", it]));
-        format!("{:?}", (project, others.map(|it| self.get(it)), self.is_package))
+        let encode = |path: &[&str]| option(self.get(path).map(list_key::toml));
+        let project = project.map(|it| encode(&["project", it]));
+        tuple(&[list(project), list(others.map(encode)), self.is_package.to_string()])
     }
 
     pub fn has_project(&self) -> bool {

@@ -18,6 +18,7 @@ pub mod files;
 mod flags;
 mod format;
 pub mod launchers;
+pub mod list_key;
 mod manifest;
 pub mod names;
 mod node;

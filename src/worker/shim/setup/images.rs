@@ -16,6 +16,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::command::{as_user, cannot, notice};
+use super::key::hash;
 use crate::data::attempt_dir::{DataDir, Launch, create_owned_dir, remove_tree};
 use crate::data::cache;
 use crate::data::datasets::{FILL_LOCK, contents, reset};
@@ -217,9 +218,4 @@ fn enroot_config(root: &Path) -> ImageConfig {
         .filter(|(name, _)| name != "HOME")
         .into_map();
     ImageConfig { variables, ..ImageConfig::default() }
-}
-
-fn hash(value: &impl Serialize) -> String {
-    let json = serde_json::to_vec(value).expect("the value has no map");
-    blake3::hash(&json).to_hex()[..32].to_owned()
 }

@@ -9,6 +9,7 @@ pub mod datasets;
 mod environment;
 pub mod helper;
 pub mod images;
+mod key;
 mod overlay;
 pub mod shell;
 pub mod volumes;

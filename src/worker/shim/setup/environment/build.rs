@@ -8,17 +8,15 @@ use std::{
     process::Command,
 };
 
-use super::{
-    inputs::Inputs,
-    store::{Store, hash},
-    tool::Tool,
-};
+use super::{inputs::Inputs, store::Store, tool::Tool};
 use crate::data::settings::setup::{Setup, UserVariables};
+use crate::shim::setup::key::{digest, hash};
 use crate::shim::setup::{
     command::{cannot, notice},
     helper::Helper,
 };
 use crate::system::{clock::BootTime, env};
+use drigs_client::spec::list_key::{list, string, tuple};
 use drigs_core::model::{Collect as _, Environment, Millis, submit_context::Variables};
 
 /// For each package that was built from source, the [digests](Build::named_variables) of the variables of the job that built it.
@@ -89,7 +87,8 @@ impl Build<'_> {
                 && !self.job_env[name].contains(env::TMPDIR_PREFIX)
                 || env::is_inherited(name) && name != env::TMPDIR
         };
-        hash(&Vec::from_iter(self.job_env.iter().filter(|it| is_counted(it.0))))
+        let counted = self.job_env.iter().filter(|it| is_counted(it.0));
+        digest(&list(counted.map(|(name, it)| tuple(&[string(name), string(it)]))))
     }
 
     /// Returns a digest of each variable that the user has named.
@@ -99,9 +98,9 @@ impl Build<'_> {
         names.filter_map(|it| Some((it.clone(), hash(self.job_env.get(it)?)))).into_map()
     }
 
-    /// Describes the GPUs, for which an extension is compiled.
+    /// Returns a hash of the GPUs, for which an extension is compiled.
     pub fn gpus(&self) -> String {
-        format!("{:?}", (BTreeSet::from_iter(&self.setup.gpu_models), self.setup.driver))
+        hash(&(BTreeSet::from_iter(&self.setup.gpu_models), self.setup.driver))
     }
 
     /// Whether this job may reuse a build of `job`. With `--rebuild`, it reuses only its own.

@@ -7,13 +7,15 @@ use std::{
     path::Path,
 };
 
+use data_encoding::HEXLOWER;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::{
     build::Build,
     installed, sources,
-    store::{children, file_name, hash},
+    store::{children, file_name},
 };
+use crate::shim::setup::key::hash;
 use drigs_core::model::Collect as _;
 
 /// Sets the variables. `packages` is a hash of the installed packages. `is_private`: the working directory is the attempt's own.
@@ -38,10 +40,10 @@ fn link_project(cache: &Path) -> io::Result<()> {
     let modules = files.filter(|it| it.extension() == Some("py".as_ref()));
     for dir in modules.map(|it| it.with_file_name("")).into_set() {
         let (lasting, absolute) =
-            (cache.join(format!("project-{}", hash(&dir))), dir.canonicalize()?);
+            (cache.join(format!("project-{}", hash(&dir.as_os_str()))), dir.canonicalize()?);
         fs::create_dir_all(&lasting)?;
         let sha1 = digest(&SHA1_FOR_LEGACY_USE_ONLY, absolute.as_os_str().as_bytes());
-        let sha1 = String::from_iter(sha1.as_ref().iter().map(|it| format!("{it:02x}")));
+        let sha1 = HEXLOWER.encode(sha1.as_ref());
         symlink(lasting, cache.join(format!("{}_{sha1}", file_name(&absolute))))?;
     }
     Ok(())

@@ -18,6 +18,7 @@ use super::{
 };
 use crate::shim::setup::command::{SetupError, cannot, notice};
 use drigs_client::spec::dependency_file;
+use drigs_client::spec::list_key::{option, string};
 use drigs_core::model::submit_context::{CONDA_PREFIX, Variables};
 
 /// The contents of `environment.yml`. Its `name` and `prefix` do not apply.
@@ -35,8 +36,8 @@ struct CondaFile {
 pub fn install(build: &mut Build<'_>, steps: &mut Steps) -> Result<(), SetupError> {
     let (file, prefix) = (read(build.file)?, build.dir.join("conda"));
     // The driver decides which builds can be chosen.
-    steps.kind =
-        format!("{} {:?}", installed::kind_of_worker(&prefix), conda_programs::cuda(build));
+    let cuda = option(conda_programs::cuda(build).as_deref().map(string));
+    steps.kind = format!("{} {cuda}", installed::kind_of_worker(&prefix));
     let resolve = |build: &mut Build<'_>, _: Option<&Packages>| {
         Micromamba::open(build, &specs(&file, &[]))?.solve()
     };

@@ -6,9 +6,11 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use super::{requirements, store::hash};
+use super::requirements;
 use crate::data::settings::setup::UserVariables;
+use crate::shim::setup::key::{digest, hash};
 use drigs_client::spec::dependency_file::{self, Manifest};
+use drigs_client::spec::list_key::{list, option, string, strings, tuple};
 use drigs_core::model::{
     Collect as _, DependencyFormat as Format, Environment, submit_context::Variables,
 };
@@ -101,17 +103,17 @@ impl Inputs {
                 && !TRANSPORT.iter().any(|it| name.contains(it))
         };
         let settings = env.iter().filter(|(name, _)| is_setting(name) || is_named(name)).into_map();
-        let public = settings
-            .iter()
-            .map(|(name, it)| (name, (!names.secrets.contains(*name)).then_some(it)));
-        let request = hash(&(
-            file,
-            request,
-            Vec::from_iter(public),
-            &wanted.python,
-            &wanted.extras,
-            &wanted.with,
-        ));
+        let public = settings.iter().map(|(name, it)| {
+            tuple(&[string(name), option((!names.secrets.contains(*name)).then(|| string(it)))])
+        });
+        let request = digest(&tuple(&[
+            string(file),
+            strings(&request),
+            list(public),
+            option(wanted.python.as_deref().map(string)),
+            strings(&wanted.extras),
+            strings(&wanted.with),
+        ]));
         let home = Path::new(env.get("HOME").map_or("/", String::as_str));
         let configuration =
             Vec::from_iter(CONFIGURATION.split_whitespace().map(|it| fs::read(home.join(it)).ok()));
@@ -156,4 +158,25 @@ fn normalize(path: &Path) -> PathBuf {
         }
     }
     result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Jobs store keys that derive from this hash.
+    #[test]
+    fn the_hash_of_a_request_never_changes() {
+        let wanted = Environment {
+            python: Some("3.12".into()),
+            extras: vec!["train".into()],
+            with: vec!["torch>=2; os_name == \"posix\"".into()],
+            ..Environment::default()
+        };
+        let env = [("UV_INDEX", "secret"), ("PIP_PRE", "1"), ("OTHER", "2")];
+        let env = env.into_iter().map(|(name, it)| (name.to_owned(), it.to_owned())).into_map();
+        let names = UserVariables { secrets: ["UV_INDEX".to_owned()].into(), ..Default::default() };
+        let inputs = Inputs::read("", &wanted, Vec::new(), &env, &names);
+        expect_test::expect!["dedc21865f4171a11135b30753f86efc"].assert_eq(&inputs.request);
+    }
 }

@@ -8,15 +8,19 @@ use std::{
     time::SystemTime,
 };
 
+use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 use super::{build::Build, package_list::local_path, requirements, snapshot, store::children};
-use crate::shim::setup::command::SetupError;
-use drigs_client::spec::dependency_file;
+use crate::shim::setup::{command::SetupError, key::hash};
+use drigs_client::spec::{
+    dependency_file,
+    list_key::{option, string},
+};
 use drigs_core::model::Collect as _;
 
 /// Where an installed package comes from.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, Serialize)]
 pub enum Origin {
     Index,
     /// A directory on this machine that serves as an index, as with `--find-links`. Only uv tells it from others.
@@ -26,9 +30,13 @@ pub enum Origin {
     /// With its commit, if that is recorded.
     Repository(Option<String>),
     /// A file or directory in the working directory.
-    Project(PathBuf),
+    Project(#[serde(serialize_with = "serialize_path")] PathBuf),
     /// Any other directory.
     Directory,
+}
+
+fn serialize_path<S: Serializer>(path: &Path, to: S) -> Result<S::Ok, S::Error> {
+    path.as_os_str().serialize(to)
 }
 
 pub fn origin(package: &Path, prefix: &Path) -> Origin {
@@ -76,8 +84,8 @@ pub fn versions(prefix: &Path) -> BTreeSet<(PathBuf, u64)> {
 
 /// Returns a text that differs for environments with other versions or commits.
 pub fn summary(prefix: &Path) -> String {
-    let packages =
-        packages(prefix).map(|it| format!("{:?}", (it.strip_prefix(prefix), origin(&it, prefix))));
+    let packages = packages(prefix)
+        .map(|it| hash(&(it.strip_prefix(prefix).ok().map(Path::as_os_str), origin(&it, prefix))));
     String::from_iter(packages.into_set())
 }
 
@@ -120,7 +128,8 @@ pub fn freeze(build: &Build<'_>) -> BTreeMap<String, String> {
 /// Describes the Python in `prefix` and the system, for which packages are chosen.
 pub fn kind_of_worker(prefix: &Path) -> String {
     let python = sites(prefix).next().and_then(|it| Some(it.parent()?.file_name()?.to_owned()));
-    format!("{python:?} {} {}", std::env::consts::ARCH, crate::system::sys::libc_version())
+    let python = option(python.map(|it| string(&it.to_string_lossy())));
+    format!("{python} {} {}", std::env::consts::ARCH, crate::system::sys::libc_version())
 }
 
 /// Returns the `.dist-info` directory of the package that was installed from `dir`.

@@ -285,7 +285,7 @@ fn finish(build: &mut Build<'_>, run_command: RunCommand<'_>) -> Result<(), Setu
     let main = build.added.get("UV_CACHE_DIR").map(PathBuf::from);
     match (&main, &build.setup.command) {
         (Some(main), Some(command)) => {
-            let packages = store::hash(&(installed::summary(&build.prefix()), command));
+            let packages = super::key::hash(&(installed::summary(&build.prefix()), command));
             let layout = Layout::Uv { has_new_pages: false, has_builds: false };
             wheels::with_cache(build, (main, layout), &packages, &mut |cache| {
                 let mut variables = build.added.clone();

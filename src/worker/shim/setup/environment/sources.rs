@@ -17,7 +17,7 @@ use std::{
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use serde::{Deserialize, Serialize};
 
-use super::store::hash;
+use crate::shim::setup::key::hash;
 use drigs_core::model::Collect as _;
 
 pub type Listing = BTreeMap<PathBuf, Metadata>;
@@ -135,8 +135,8 @@ impl Sources {
             blake3::Hasher::new().update_reader(File::open(path).ok()?).ok().map(|it| it.finalize())
         };
         match is_unchanged.then(read).flatten() {
-            Some(contents) => hash(&(contents, before.mode() & 0o100)),
-            None => hash(&(before.len(), before.modified().ok())),
+            Some(contents) => hash(&(contents.as_bytes(), before.mode() & 0o100)),
+            None => hash(&(before.len(), before.mtime(), before.mtime_nsec())),
         }
     }
 
@@ -155,10 +155,10 @@ impl Sources {
                 |times: &[SystemTime]| time(path).map(|own| times.partition_point(|it| *it < own));
             // The repository is in the attempt's directory.
             let target = (metadata.is_symlink() && !is_git_link(path, metadata))
-                .then(|| path.read_link().ok());
+                .then(|| path.read_link().unwrap_or_default().into_os_string());
             let among_read = read.contains_key(path).then(|| rank(&read_times));
             hasher.update(
-                format!("{:?}", (path, target, among_read, rank(&compiled_times))).as_bytes(),
+                hash(&(path.as_os_str(), target, among_read, rank(&compiled_times))).as_bytes(),
             );
         }
         hasher.finalize().to_string()

@@ -1,4 +1,4 @@
-//! Builds an environment in steps, and keeps the whole environment after each in the [`store`].
+//! Builds an environment in steps, and keeps the whole environment after each in the [`store`](super::store).
 //!
 //! A step's key has the earlier steps, the job's [`Inputs`](super::inputs::Inputs) and its list of packages. If the step has run the
 //! project's own code, its entry also has a [`Trace`], and is valid only with the same variables. A worker that can mount uses an entry
@@ -22,13 +22,17 @@ use super::{
     package_list,
     snapshot::{self, Located, Location},
     sources::{Changes, Sources, Trace},
-    store::{self, Entry, Key, children, file_name},
+    store::{Entry, Key, children, file_name},
     tool::mentions,
     wheels,
 };
 use crate::data::attempt_dir::remove_tree;
 use crate::shim::setup::command::{SetupError, cannot, notice};
-use drigs_client::spec::dependency_file;
+use crate::shim::setup::key::{digest, hash};
+use drigs_client::spec::{
+    dependency_file,
+    list_key::{string, strings, tuple},
+};
 use drigs_core::model::Collect as _;
 
 const KIND: &str = "environments";
@@ -115,6 +119,11 @@ struct Record {
     warnings: Vec<String>,
 }
 
+/// Returns the key of one of the job's lists of packages.
+fn list_key(parts: &[&str]) -> String {
+    digest(&tuple(&Vec::from_iter(parts.iter().map(|it| string(it)))))
+}
+
 impl<'a> Step<'a> {
     pub fn new(name: &'a str, install: Install<'a>) -> Step<'a> {
         Step {
@@ -130,7 +139,7 @@ impl<'a> Step<'a> {
 
 impl Steps {
     pub fn new(build: &Build<'_>, prefix: PathBuf, is_private: bool) -> Result<Steps, SetupError> {
-        let watch = || Sources::watch(format!("{:?}", build.setup.git), build.setup.has_file_times);
+        let watch = || Sources::watch(hash(&build.setup.git), build.setup.has_file_times);
         let sources =
             is_private.then(watch).transpose().map_err(|it| cannot("read", Path::new("."), &it))?;
         let (kind, python, list, lists, chain, packages) = Default::default();
@@ -150,7 +159,7 @@ impl Steps {
 
     pub fn run(&mut self, build: &mut Build<'_>, step: &Step<'_>) -> Result<(), SetupError> {
         let request = step.inputs.as_ref().unwrap_or(&build.inputs.request);
-        let request = store::hash(&(step.name, request, &self.kind, &self.lists));
+        let request = list_key(&[step.name, request, &self.kind, &self.lists]);
         // Requirements that needed no package need none now.
         let is_known = |this: &mut Self, build: &Build<'_>| {
             this.find(build, &this.key(build, step, &request, &[])).is_some()
@@ -162,7 +171,7 @@ impl Steps {
         match self.provide(build, step, &request, list.clone()) {
             // The list may be that of other files or variables, from which a build computes its requirements.
             Err(error) if error.is_final && mentions(&error.output, CONFLICT) => {
-                let key = store::hash(&(&request, &build.job, build.variables()));
+                let key = list_key(&[&request, &build.job, &build.variables()]);
                 match self.agree(build, step, (&request, &key), resolve)? {
                     other if other == list => Err(error),
                     other => self.provide(build, step, &request, other),
@@ -273,7 +282,7 @@ impl Steps {
                 }
             }
         }
-        let lists = store::hash(&(&self.lists, &list));
+        let lists = digest(&tuple(&[string(&self.lists), strings(&list)]));
         self.list.clone_from(&list);
         let (record, id) = match found {
             Some(entry) => self.reuse(build, entry)?,
@@ -282,10 +291,10 @@ impl Steps {
                 // A lock is a list too.
                 let lock = dependency_file::lock_of(Path::new("."), build.file)
                     .map(|it| (fs::read(it).ok(), &build.wanted.extras));
-                build.packages = store::hash(&(
+                build.packages = hash(&(
                     &self.python,
                     &lists,
-                    lock.map(|it| (it.0.map(|it| blake3::hash(&it)), it.1)),
+                    lock.map(|it| (it.0.map(|it| blake3::hash(&it).to_string()), it.1)),
                 ));
                 let built = self.build(build, step, &key);
                 build.list.clear();
@@ -293,7 +302,7 @@ impl Steps {
             }
         };
         let is_unique = record.is_for_job || record.trace.is_some() && !step.reveals_builds;
-        self.packages = store::hash(&(
+        self.packages = hash(&(
             &self.packages,
             step.name,
             &build.inputs.all,
@@ -302,7 +311,7 @@ impl Steps {
             is_unique.then_some(&id),
         ));
         let is_plain = !record.is_for_job && record.gpus.is_none();
-        (self.lists, self.chain) = (lists, store::hash(&(key.name, (!is_plain).then_some(id))));
+        (self.lists, self.chain) = (lists, hash(&(key.name, (!is_plain).then_some(id))));
         Ok(())
     }
 
@@ -311,7 +320,7 @@ impl Steps {
         Key {
             kind: KIND,
             group: group.to_owned(),
-            name: store::hash(&(&self.chain, group, inputs, list, bytecode::SOURCES)),
+            name: hash(&(&self.chain, group, inputs, list, bytecode::SOURCES)),
         }
     }
 

@@ -5,7 +5,6 @@
 
 use std::{
     collections::BTreeMap,
-    fmt::Debug,
     fs::{self, File},
     io,
     path::{Path, PathBuf},
@@ -15,7 +14,7 @@ use std::{
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::data::{attempt_dir::remove_tree, cache, settings::setup::ENV_DIR};
-use crate::shim::setup::command::notice;
+use crate::shim::setup::{command::notice, key::hash};
 use drigs_core::model::{AttemptId, Collect as _};
 
 /// The number changes with the meaning of an entry.
@@ -47,11 +46,6 @@ pub struct Key {
 pub struct Entry<T> {
     pub dir: PathBuf,
     pub record: T,
-}
-
-/// Computes every part of a key.
-pub fn hash(inputs: &dyn Debug) -> String {
-    format!("{:.32}", blake3::hash(format!("{inputs:?}").as_bytes()).to_hex())
 }
 
 impl Store {

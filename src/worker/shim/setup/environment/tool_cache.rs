@@ -108,6 +108,15 @@ impl Drop for View<'_> {
 }
 
 impl Layout<'_> {
+    pub fn tool(self) -> &'static str {
+        match self {
+            Layout::Uv { .. } => "uv",
+            Layout::Pip => "pip",
+            Layout::Poetry(_) => "poetry",
+            Layout::Pixi => "pixi",
+        }
+    }
+
     fn part(self, name: &Path, is_dir: bool) -> Part {
         let words = Vec::from_iter(name.iter().map(|it| it.to_str().unwrap_or_default()));
         match (self, &words[..]) {

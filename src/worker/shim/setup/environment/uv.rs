@@ -1,6 +1,6 @@
 //! Creates a virtual environment with uv, and installs uv's own projects.
 
-use std::path::Path;
+use std::{os::unix::fs::MetadataExt as _, path::Path};
 
 use super::{
     build::Build,
@@ -12,6 +12,7 @@ use super::{
 };
 use crate::data::attempt_dir::remove_tree;
 use crate::shim::setup::command::{SetupError, cannot};
+use crate::shim::setup::key::hash;
 use drigs_client::spec::dependency_file;
 use drigs_core::model::DependencyFormat as Format;
 
@@ -100,9 +101,8 @@ pub fn create_venv(
 ) -> Result<(), SetupError> {
     let probe = build.dir.join("probe");
     create_at(build, &probe, venv)?;
-    let python =
-        probe.join("bin/python").canonicalize().and_then(|it| Ok((it.metadata()?.modified()?, it)));
-    let (time, python) = python.map_err(|error| cannot("read", &probe, &error))?;
+    let python = probe.join("bin/python").canonicalize().and_then(|it| Ok((it.metadata()?, it)));
+    let (metadata, python) = python.map_err(|error| cannot("read", &probe, &error))?;
     let settings = std::fs::read_to_string(probe.join("pyvenv.cfg")).unwrap_or_default();
     steps.kind = installed::kind_of_worker(&probe);
     remove_tree(&probe).map_err(|error| cannot("delete", &probe, &error))?;
@@ -110,8 +110,8 @@ pub fn create_venv(
         create_at(build, &build.venv(), venv)?;
         if venv.is_seeded { pip::seed(build) } else { Ok(()) }
     };
-    steps.python = format!("{:?}", (python, time));
-    let inputs = Some(format!("{:?}", (&steps.python, settings, venv.is_seeded)));
+    steps.python = hash(&(python.as_os_str(), metadata.mtime(), metadata.mtime_nsec()));
+    let inputs = Some(hash(&(&steps.python, settings, venv.is_seeded)));
     steps.run(build, &Step { inputs, reveals_builds: true, ..Step::new("python", &install) })
 }
 

@@ -1,4 +1,4 @@
-//! Keeps the wheels that were built from the sources of dependencies in the [`store`].
+//! Keeps the wheels that were built from the sources of dependencies in the [`store`](super::store).
 //!
 //! Such a wheel depends on its source, the packages and the GPUs. As with pip, other variables do not build it again.
 
@@ -15,10 +15,11 @@ use super::{
     requirements,
     snapshot::link_tree,
     sources,
-    store::{self, Key, file_name},
+    store::{Key, file_name},
     tool_cache::{Layout, View},
 };
 use crate::shim::setup::command::{SetupError, cannot, notice};
+use crate::shim::setup::key::hash;
 use drigs_core::model::{Collect as _, submit_context::Variables};
 
 const KIND: &str = "wheels";
@@ -39,7 +40,7 @@ pub fn with_cache<T>(
     run: &mut dyn FnMut(&Path) -> Result<T, SetupError>,
 ) -> Result<T, SetupError> {
     let view = view(build, main, layout)?;
-    let group = store::hash(&(packages, build.gpus(), std::mem::discriminant(&layout)));
+    let group = hash(&(packages, build.gpus(), layout.tool()));
     let key = Key { kind: KIND, name: group.clone(), group };
     let earlier = build.store.find(&key, &mut |it: &Record| build.may_use(&it.job));
     if let Some(entry) = &earlier {
