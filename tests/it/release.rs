@@ -345,6 +345,11 @@ fn a_released_worker_directory_opens() {
         let mut cluster = Installation::unpack(&release.fixture("worker.tar.gz"));
         if !cluster.dir.path().join("controller").exists() {
             cluster.add(&release.fixture("controller.tar.gz"));
+            // The attempts' records name their output files by the path at which the worker ran.
+            let relocate = r#"sed -i "s|/srv/worker|$PWD/worker|g" worker/finished/*/*.json"#;
+            let mut shell = Command::new("sh");
+            shell.args(["-c", relocate]).current_dir(cluster.dir.path());
+            assert!(shell.status().unwrap().success());
         }
         cluster.start_controller();
         cluster.start_worker("gpu1");
