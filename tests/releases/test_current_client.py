@@ -25,7 +25,7 @@ OPTIONS = [
 COMMANDS = [
     ("rerun train -J second --resume --wait", "submitted job"),
     ("rerun train --resume --dry-run", "train"),
-    ("rerun train --resume --prefer-upload --hold", "submitted job"),
+    ("rerun train -J third --resume --prefer-upload --hold", "submitted job"),
     ("artifacts --output-files train", ""),
     ("update train --artifacts requirements.txt", ""),
     ("submit --wait optional.json", "submitted job"),
