@@ -69,24 +69,6 @@ pub fn pack_if_small(selection: &Selection) -> Result<Option<Files>, String> {
     Ok(Some(Files::new(buffer.get_ref()[..buffer.position() as usize].to_vec().into())))
 }
 
-/// Archives in-memory files, given as pairs of name and contents.
-///
-/// # Errors
-/// The archive cannot be created.
-pub fn pack_texts(texts: &[(&str, &str)]) -> Result<Files, String> {
-    let archive_error = |error: io::Error| format!("cannot create the archive: {error}");
-    let mut archive = tar::Builder::new(Vec::new());
-    for (name, text) in texts {
-        let mut header = tar::Header::new_gnu();
-        header.set_size(text.len() as u64);
-        header.set_mode(0o600);
-        archive.append_data(&mut header, name, text.as_bytes()).map_err(archive_error)?;
-    }
-    let packed =
-        archive.into_inner().and_then(|archive| zstd::encode_all(&archive[..], ZSTD_LEVEL));
-    Ok(Files::new(packed.map_err(archive_error)?.into()))
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;

@@ -46,7 +46,6 @@ pub use self::error::{InputError, Span};
 pub use self::fields::Draft;
 pub use self::file::{changed_keys, keys, read_documents, read_with_ids};
 pub use self::file::{known_keys, read_file, read_request, to_job_file};
-pub use self::files::pack_texts;
 pub use self::flags::{SpecFlags, one_line_error};
 pub use self::node::{MAX_TEXT, parse_error};
 pub use self::remote::input;
