@@ -37,10 +37,12 @@ pub enum ErrorReason {
     WorkerUnreachable,
     /// The write arrived after a later one of its client, and was not applied.
     Superseded,
+    /// Another node of the gang has committed the next snapshot first.
+    StaleSnapshot,
 }
 
 impl ErrorReason {
-    pub(crate) const ALL: [Self; 9] = [
+    pub(crate) const ALL: [Self; 10] = [
         Self::Infeasible,
         Self::KeyReused,
         Self::OverQuota,
@@ -50,6 +52,7 @@ impl ErrorReason {
         Self::UploadIncomplete,
         Self::WorkerUnreachable,
         Self::Superseded,
+        Self::StaleSnapshot,
     ];
 
     /// Returns the code as gRPC and HTTP send it.
@@ -64,6 +67,7 @@ impl ErrorReason {
             Self::UploadIncomplete => "UPLOAD_INCOMPLETE",
             Self::WorkerUnreachable => "WORKER_UNREACHABLE",
             Self::Superseded => "SUPERSEDED",
+            Self::StaleSnapshot => "STALE_SNAPSHOT",
         }
     }
 }
@@ -154,6 +158,7 @@ impl From<Rejection> for ApiError {
         };
         let reason = match &rejection {
             Rejection::Conflict(Conflict::Superseded) => Some(ErrorReason::Superseded),
+            Rejection::Conflict(Conflict::StaleSnapshot) => Some(ErrorReason::StaleSnapshot),
             Rejection::KeyReused { .. } => Some(ErrorReason::KeyReused),
             Rejection::OverQuota { .. } => Some(ErrorReason::OverQuota),
             Rejection::NoRoomForFiles { .. } | Rejection::TooManyBlobs(_) => {

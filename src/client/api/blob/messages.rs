@@ -23,7 +23,6 @@ pub const MAX_PAUSE: Duration = Duration::from_secs(600);
 
 // Release 0.3.0 has no reason codes, and recognizes these errors by their phrases.
 pub(crate) const FULL: &str = "storage is full";
-const OVER_QUOTA: &str = "'s quota of ";
 pub(crate) const INCOMPLETE: &str = "the upload is incomplete";
 pub(crate) const COPYING: &str = "stored job data is still being copied";
 
@@ -175,9 +174,9 @@ pub enum Response {
     Packages(PackageAnswer),
 }
 
-/// Whether `error` means that an upload was refused because of a size limit or too little free disk space.
+/// Whether `error` means that an upload was refused because of a quota, a size limit or too little free disk space.
 pub fn is_full(error: &ApiError) -> bool {
-    error.reason == Some(ErrorReason::StorageFull)
+    lacks_room(error) || error.reason == Some(ErrorReason::OverQuota)
 }
 
 /// Whether `error` means that an upload could not be recorded, or a job submitted, because chunks are missing. Uploading the files
@@ -194,13 +193,14 @@ pub fn is_copying(error: &ApiError) -> bool {
 
 /// Whether `error` means that the store has no room now. A quota does not count, because an upload may never fit into it.
 pub fn lacks_room(error: &ApiError) -> bool {
-    is_full(error) && !error.message.contains(OVER_QUOTA)
+    error.reason == Some(ErrorReason::StorageFull)
 }
 
 pub fn over_quota(owner: &UserName, quota: impl Display, used: impl Display) -> ApiError {
     full(format!(
-        "the upload exceeds {owner}{OVER_QUOTA}{quota}, of which {used} is used, including unfinished uploads"
+        "the upload exceeds {owner}'s quota of {quota}, of which {used} is used, including unfinished uploads"
     ))
+    .with_reason(ErrorReason::OverQuota)
 }
 
 pub fn full(cause: impl Display) -> ApiError {
@@ -234,4 +234,17 @@ pub fn unsupported() -> ApiError {
 
 pub fn unexpected_response() -> ApiError {
     ApiError::new(ErrorKind::Internal, "bug: blob storage sent the wrong type of response")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quota_is_told_from_a_full_store_by_its_code() {
+        let kinds = |error: ApiError| (is_full(&error), lacks_room(&error));
+        assert_eq!(kinds(over_quota(&"ann".into(), "1M", "1M")), (true, false));
+        assert_eq!(kinds(full("the disk's quota of 1M is used")), (true, true));
+        assert_eq!(kinds(still_copying()), (false, false));
+    }
 }

@@ -18,13 +18,12 @@ use crate::agent::staging::{client::Client, user};
 use crate::data::attempt_dir::{AttemptDir, DataDir};
 use crate::data::control::{ToAgent, notify_agent};
 use crate::system::process::Process;
-use drigs_client::api::{ErrorKind, blob::is_incomplete};
+use drigs_client::api::{ErrorReason, blob::is_full};
 use drigs_client::{
     blob::{self, StatCache, Summary},
     spawn_blocking,
 };
 use drigs_core::model::Millis;
-use drigs_core::state::Conflict;
 
 /// Minimum interval between scans, as a multiple of the last one's duration.
 const SCAN_FACTOR: u32 = 4;
@@ -71,13 +70,12 @@ impl Source {
 
     /// Whether the cluster lacks the space or the quota for an upload.
     pub fn is_refusal(error: &blob::Error) -> bool {
-        matches!(error, blob::Error::Store(it) if it.kind == ErrorKind::Conflict && !is_incomplete(it))
-            && !Source::is_overtaken(error)
+        matches!(error, blob::Error::Store(it) if is_full(it))
     }
 
     /// Whether a commit has failed only because another node of the gang has committed first.
     pub fn is_overtaken(error: &blob::Error) -> bool {
-        matches!(error, blob::Error::Store(it) if it.message.contains(&Conflict::StaleSnapshot.to_string()))
+        matches!(error, blob::Error::Store(it) if it.reason == Some(ErrorReason::StaleSnapshot))
     }
 
     /// Scans the job's files. A scan after the job's end is not remembered, so that a second one decides the same. Cancel safe.
