@@ -1,15 +1,18 @@
-//! The declaration of every API call, followed by the request and response types of individual calls.
+//! The declaration of every API call, and the traits that answer them all with one method.
 
-use std::sync::Arc;
-use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures::{TryFutureExt as _, stream::BoxStream};
-use serde::{Deserialize, Serialize};
-use uuid::Uuid;
 
+#[cfg(doc)]
+use super::actions::MAX_CANCELLED;
+use super::actions::{ActRequest, Acted, JobAction, MemberAction, WorkerAction};
 use super::blob::Blobs;
 use super::declare::{Answer, CallInfo, CallKind, Consistency, Routing, interrupt};
-use super::error::{ApiError, ErrorKind, Position};
+use super::error::{ApiError, ErrorKind};
+use super::events::{EventFilter, EventPage};
+use super::jobs::{JobFilter, JobPage, TargetRef, TaskFilter, TaskPage, WaitAnswer};
+use super::logs::{LogRequest, LogStream};
 use super::metrics::{JobUsageFilter, JobUsageReport, MetricsFilter, MetricsReport};
 use super::notify::{DestinationView, printable_name};
 use super::output_files::{OutputFilter, OutputReport, StoreProgress, StoreRequest};
@@ -17,18 +20,19 @@ use super::records::{RecordFilter, RecordPage};
 use super::results::{CurveFilter, TaskCurves};
 use super::secret::{SecretOwner, SecretValue, SecretView};
 use super::stream::{Duplex, StreamRequest};
+use super::submit::{SubmitRequest, Submitted, new_key};
 use super::update::{UpdateRequest, Updated};
+use super::uploads::{BlobFilter, BlobPage};
+use super::usage::UsageFilter;
 use super::utilization::{UtilizationFilter, UtilizationReport};
 use super::views::{
-    BlobView, ClusterView, EventView, GpuView, JobDetail, JobView, LogChunk, QueueView, StatusView,
-    StorageUsage, TaskView, TokenView, UsageReport, WorkerView,
+    ClusterView, GpuView, JobDetail, QueueView, StatusView, StorageUsage, TokenView, UsageReport,
+    WorkerView,
 };
 use drigs_core::model::{
-    BlobKey, BlobKind, Dataset, DestinationSettings, Explanation, IdempotencyKey, JobId, JobSpec,
-    NewDataset, ParseIdError, Queue, Role, RuleChange, Rules, Standings, StateSet, TaskId,
-    TaskState, Timestamp, TokenChange, TokenName, UsageBy, UserName,
+    BlobKind, Dataset, DestinationSettings, Explanation, JobId, NewDataset, Queue, Role,
+    RuleChange, Rules, Standings, TokenChange, TokenName, UserName,
 };
-use drigs_core::state::Target;
 
 declare_calls! {
     /// Submits a job. Repeating the request with the same idempotency key returns the same job.
@@ -401,391 +405,6 @@ pub trait Handler: Send + Sync + 'static {
 }
 
 pub type BackupStream = BoxStream<'static, Result<bytes::Bytes, ApiError>>;
-pub type LogStream = BoxStream<'static, Result<LogChunk, ApiError>>;
 
-/// Maximum number of items, such as jobs or events, in one page of a response.
-pub const MAX_PAGE_SIZE: u32 = 10_000;
-/// Maximum number of jobs that one request cancels.
-pub const MAX_CANCELLED: usize = 1000;
 /// Maximum timeout of a long poll. Callers repeat the call to wait longer.
 pub const MAX_LONG_POLL: Duration = Duration::from_secs(60);
-
-/// Returns a new random idempotency key.
-pub fn new_key() -> IdempotencyKey {
-    IdempotencyKey::new(Uuid::new_v4().to_string())
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SubmitRequest {
-    pub spec: JobSpec,
-    pub user: UserName,
-    pub key: IdempotencyKey,
-    /// Reject the job if no current worker could ever run it.
-    pub strict: bool,
-    /// Validate the job without submitting it.
-    pub dry_run: bool,
-    /// Whether the submitter explicitly asked to submit as the user named in this request. It matters when a non-admin's request
-    /// names another user: if true, the request is denied; if false, the job is submitted as the caller.
-    pub user_is_meant: bool,
-}
-
-impl SubmitRequest {
-    /// The name of the submit call in audit records and permission errors.
-    pub const ACTION: &str = "submit jobs";
-    /// Maximum number of jobs in one call.
-    pub const MAX_BATCH: usize = 500;
-
-    /// Checks the number of jobs in one call.
-    ///
-    /// # Errors
-    /// There are more than [`MAX_BATCH`](Self::MAX_BATCH).
-    pub fn check_batch(jobs: usize) -> Result<(), ApiError> {
-        let limit = Self::MAX_BATCH;
-        let message = || format!("the batch has {jobs} jobs; the limit is {limit}, so split it");
-        if jobs > limit { Err(ApiError::new(ErrorKind::Invalid, message())) } else { Ok(()) }
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Submitted {
-    /// The id of the new job; `None` for a dry run.
-    pub job_id: Option<JobId>,
-    pub tasks: u64,
-    /// Warnings for the submitter, such as that no worker could ever run the job.
-    pub warnings: Vec<String>,
-    /// The Raft log position of the submission; `None` for a dry run.
-    #[serde(skip)]
-    pub at: Option<Position>,
-}
-
-/// Selects jobs. An unset field matches every job.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct JobFilter {
-    pub ids: Vec<JobId>,
-    /// Jobs that match one of these states; see [`JobView::matches_state`].
-    pub states: Vec<TaskState>,
-    pub user: Option<String>,
-    pub queue: Option<String>,
-    /// A substring of the job name.
-    pub name: Option<String>,
-    /// Include finished jobs. Filtering by id or by a final state always includes them.
-    pub finished: bool,
-    /// Maximum number of jobs, newest first; 1 to 10,000.
-    pub limit: u32,
-    /// Pagination cursor: list only jobs older than this one. Use the `next` field of the previous page.
-    pub before: Option<JobId>,
-    /// Also list finished jobs, but only those that finished at or after this time.
-    pub since: Option<Timestamp>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct JobPage {
-    pub jobs: Vec<JobView>,
-    /// The cursor for the next page, if there is one.
-    pub next: Option<JobId>,
-}
-
-/// Selects tasks of one job.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TaskFilter {
-    pub job: JobId,
-    pub index: Option<u32>,
-    pub states: Vec<TaskState>,
-    pub limit: u32,
-    /// Pagination cursor: list only tasks with a higher index. Use the `next` field of the previous page.
-    pub after: Option<u32>,
-}
-
-impl TaskFilter {
-    /// Returns a filter that matches only the given task.
-    pub fn for_task(TaskId { job, index }: TaskId) -> TaskFilter {
-        TaskFilter { job, index: Some(index), states: Vec::new(), limit: 1, after: None }
-    }
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TaskPage {
-    pub tasks: Vec<TaskView>,
-    pub next: Option<u32>,
-}
-
-/// Selects among a job's uploads: its stored files, artifacts, checkpoints and logs. An unset field matches every upload.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BlobFilter {
-    pub job: JobId,
-    pub kind: Option<BlobKind>,
-    pub task: Option<u32>,
-    /// Pagination cursor: the `next` field of the previous page.
-    pub after: Option<BlobKey>,
-    /// Maximum number of uploads; 1 to 10,000.
-    pub limit: u32,
-}
-
-impl BlobFilter {
-    /// Returns a filter for the first page of a job's uploads, with the largest page size.
-    pub fn new(job: JobId, kind: impl Into<Option<BlobKind>>) -> BlobFilter {
-        BlobFilter { job, kind: kind.into(), task: None, after: None, limit: MAX_PAGE_SIZE }
-    }
-}
-
-/// A page of uploads, sorted by kind, task, attempt and node.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BlobPage {
-    pub blobs: Vec<BlobView>,
-    pub next: Option<BlobKey>,
-}
-
-/// A job or one of its tasks, written as `12`, `12.3` or `12_3`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
-pub enum TargetRef {
-    Job(JobId),
-    Task(TaskId),
-}
-
-impl FromStr for TargetRef {
-    type Err = ParseIdError;
-
-    fn from_str(text: &str) -> Result<TargetRef, ParseIdError> {
-        if text.contains(['.', '_']) {
-            return text.parse().map(TargetRef::Task);
-        }
-        let expected = "a job (such as 12) or a task (such as 12.3)";
-        let job = text.parse().map(TargetRef::Job);
-        job.map_err(|_| ParseIdError { text: text.to_owned(), expected })
-    }
-}
-
-impl TargetRef {
-    /// Returns the task's index, or `None` for a whole job.
-    pub fn index(self) -> Option<u32> {
-        match self {
-            TargetRef::Job(_) => None,
-            TargetRef::Task(task) => Some(task.index),
-        }
-    }
-
-    pub fn job(self) -> JobId {
-        match self {
-            TargetRef::Job(job) => job,
-            TargetRef::Task(task) => task.job,
-        }
-    }
-}
-
-impl From<TargetRef> for Target {
-    fn from(target: TargetRef) -> Target {
-        match target {
-            TargetRef::Job(job) => Target::Job(job),
-            TargetRef::Task(task) => Target::Task(task),
-        }
-    }
-}
-
-/// An action that a user can take on a job.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum JobAction {
-    Cancel,
-    Hold,
-    Release,
-    Requeue,
-    SetPriority(u32),
-    /// Cancels only the job's tasks that are in these states. Requires cluster [feature level](drigs_core::level) 8 or later.
-    CancelInStates(StateSet),
-    /// Requeues only the job's tasks that are in these states. Requires cluster [feature level](drigs_core::level) 10 or later.
-    RequeueInStates(StateSet),
-}
-
-impl JobAction {
-    /// The action's name in audit records and permission errors.
-    pub const fn description(self) -> &'static str {
-        match self {
-            JobAction::Cancel | JobAction::CancelInStates(_) => "cancel jobs",
-            JobAction::Hold => "hold jobs",
-            JobAction::Release => "release jobs",
-            JobAction::Requeue | JobAction::RequeueInStates(_) => "requeue jobs",
-            JobAction::SetPriority(_) => "update jobs",
-        }
-    }
-}
-
-/// A request to apply an action to a job or task.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ActRequest {
-    pub target: TargetRef,
-    pub action: JobAction,
-    pub by: UserName,
-    /// Idempotency key: the action is applied once per key. Without a key, as from older clients, every repeat is applied.
-    pub key: Option<IdempotencyKey>,
-}
-
-/// Confirms that a job action was applied, now or by an earlier request with the same key.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Acted {
-    /// The Raft log position at which the job action was applied.
-    pub at: Option<Position>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum WorkerAction {
-    Drain { reason: String },
-    Resume,
-    Forget,
-}
-
-/// Selects the period and grouping of a usage report.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct UsageFilter {
-    /// Start of the period, rounded down to a quarter of an hour.
-    pub since: Timestamp,
-    /// End of the period, rounded up to a quarter of an hour. Defaults to now.
-    pub until: Option<Timestamp>,
-    pub by: UsageBy,
-    pub user: Option<String>,
-    /// Maximum number of rows, highest usage first; 1 to 10,000.
-    pub limit: u32,
-}
-
-/// Selects events. An unset field matches every event.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct EventFilter {
-    pub since: Option<Timestamp>,
-    pub job: Option<JobId>,
-    /// Only events that involve the worker with this name.
-    pub worker: Option<String>,
-    /// Only events that this user caused, or that concern this user's jobs.
-    pub user: Option<String>,
-    /// Exclude job events.
-    pub no_jobs: bool,
-    /// Pagination cursor: list only events after this position. Use the `next` field of the previous page. If unset, the latest
-    /// events are returned.
-    pub after: Option<EventCursor>,
-    /// Maximum number of events; 1 to 10,000.
-    pub limit: u32,
-    /// Long-poll timeout: how long to wait for a matching event.
-    pub patience: Duration,
-    /// Return only the audit records of the controller that receives the call. Audit records are not replicated.
-    pub own: bool,
-}
-
-/// A pagination cursor for events. It holds a position in the Raft log and a position in each controller's audit log.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct EventCursor {
-    /// The cursor's position in the Raft log, as (entry index, event number). One log entry can produce several events.
-    pub log: (u64, u32),
-    /// How far the client has read each controller's audit log: a map from controller ID to the sequence number of the last record.
-    ///
-    /// No controller has the ID 0, so that entry holds a hash of the cluster's ID. The hash detects a cursor from another cluster.
-    pub own: BTreeMap<u64, u64>,
-}
-
-/// A page of events, oldest first.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct EventPage {
-    pub events: Vec<EventView>,
-    #[serde(skip)]
-    pub next: EventCursor,
-    /// The time from which the event history is complete. Older events may have been discarded.
-    pub known_since_at: Timestamp,
-    pub answered_by: u64,
-}
-
-/// Formats the cursor like `70000.2/1:17`, which means event 2 of Raft log entry 70000, and audit record 17 of controller 1.
-impl fmt::Display for EventCursor {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.log.0, self.log.1)?;
-        self.own.iter().try_for_each(|(node, number)| write!(f, "/{node}:{number}"))
-    }
-}
-
-impl FromStr for EventCursor {
-    type Err = ParseIdError;
-
-    fn from_str(text: &str) -> Result<EventCursor, ParseIdError> {
-        let read = || {
-            let mut parts = text.split('/');
-            let (entry, number) = parts.next()?.split_once('.')?;
-            let own = parts.map(|part| {
-                let (node, number) = part.split_once(':')?;
-                Some((node.parse().ok()?, number.parse().ok()?))
-            });
-            let log = (entry.parse().ok()?, number.parse().ok()?);
-            Some(EventCursor { log, own: own.collect::<Option<_>>()? })
-        };
-        let expected = "a position in the event log (a cursor such as 70000.2/1:17)";
-        read().ok_or_else(|| ParseIdError { text: text.to_owned(), expected })
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MemberAction {
-    /// Adds a controller as a Raft learner, which receives the log but does not vote.
-    Add {
-        id: u64,
-        address: String,
-    },
-    /// Makes a Raft learner a voter, once it has caught up with the log.
-    Promote {
-        id: u64,
-    },
-    /// Changes the address of a controller.
-    Move {
-        id: u64,
-        address: String,
-    },
-    Remove {
-        id: u64,
-    },
-    /// Replaces a controller: promotes the up-to-date learner `new` to a voter, and permanently removes the member `old`.
-    Replace {
-        old: u64,
-        new: u64,
-    },
-    /// Transfers leadership to the given voter, or to the voter with the least lag.
-    TransferLeader {
-        to: Option<u64>,
-    },
-}
-
-/// Selects a range of a task's output.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LogRequest {
-    pub task: TaskId,
-    /// The attempt number. Defaults to the latest attempt.
-    pub attempt: Option<u32>,
-    /// The index of the node in a multi-node job.
-    pub node: u32,
-    /// The rank whose output to read, in a distributed job. If set, the node index is ignored.
-    pub rank: Option<u32>,
-    /// Keep streaming new output until the attempt finishes.
-    pub follow: bool,
-    /// Start this many lines before the end of the output.
-    pub tail: Option<u64>,
-    /// Number of bytes of output to skip, to resume a broken stream.
-    pub from: u64,
-    /// Include the time at which each line was written.
-    pub times: bool,
-}
-
-impl LogRequest {
-    /// Creates a request for everything that the task's latest attempt has printed so far on its first node.
-    pub fn new(task: TaskId) -> LogRequest {
-        LogRequest {
-            task,
-            attempt: None,
-            node: 0,
-            rank: None,
-            follow: false,
-            tail: None,
-            from: 0,
-            times: false,
-        }
-    }
-}
-
-/// The response of [`Api::wait`]: the current state of the jobs.
-#[derive(Clone, Debug, PartialEq)]
-pub struct WaitAnswer {
-    pub jobs: Vec<JobView>,
-    /// Whether all the jobs have finished.
-    pub done: bool,
-}
