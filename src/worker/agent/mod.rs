@@ -236,12 +236,12 @@ impl Agent {
                 memory: config.memory,
                 gpus: snapshot.gpus.clone(),
                 labels,
-                backends: self.runner.builder.backends(),
+                backends: self.runner.starter.builder.backends(),
                 ephemeral: config.ephemeral,
                 lease: None,
                 topology: config.topology.as_ref().or(snapshot.topology.as_ref()).cloned(),
                 leaves_at: config.leaves_at,
-                capabilities: self.runner.builder.capabilities(),
+                capabilities: self.runner.starter.builder.capabilities(),
             },
             incarnation: self.incarnation,
             cluster_id: identity.cluster_id.clone(),
@@ -271,7 +271,7 @@ impl Agent {
         let uuid = self.membership.identity().uuid;
         let connection = Connection::new(uuid, welcome.cluster_id.clone(), self.dialer.clone());
         self.runner.transfers.set_connection(Some(connection));
-        self.runner.builder.begin_session(own_address, welcome.lease);
+        self.runner.starter.builder.begin_session(own_address, welcome.lease);
         let lease = welcome.lease.to_duration();
         let mut heartbeat = tokio::time::interval(lease / REPORTS_PER_LEASE);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -303,8 +303,8 @@ impl Agent {
             let is_in_setup = !runner.in_setup().is_empty();
             let is_idle = !runner.attempts.needs_report;
             let heartbeat_at = reported_at + lease / REPORTS_PER_LEASE;
-            let due = [runner.start_report_at, runner.results.report_at];
-            let due_at = due.into_iter().flatten().fold(heartbeat_at, Instant::min);
+            let due_at =
+                runner.telemetry.report_at().map_or(heartbeat_at, |at| at.min(heartbeat_at));
             tokio::select! {
                 () = self.shutdown.cancelled() => return Ok(SessionEnd::Shutdown),
                 message = inbound.next() => {
@@ -346,7 +346,7 @@ impl Agent {
                     runner.collect_gpu_outcomes().await;
                     runner.attempts.needs_report = true;
                 }
-                () = runner.builder.docker.changed() => return Ok(SessionEnd::Outdated),
+                () = runner.starter.builder.docker.changed() => return Ok(SessionEnd::Outdated),
                 _ = heartbeat.tick() => {
                     if runner.has_terminated() {
                         return Ok(SessionEnd::Shutdown);

@@ -10,16 +10,18 @@ mod peers;
 mod removals;
 mod setup;
 mod shortages;
+mod starter;
 mod starts;
+mod telemetry;
 mod termination;
 mod test_pauses;
 mod time_limits;
 
-use std::{io, sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use futures::{FutureExt, future::BoxFuture};
-use tokio::{task::unconstrained, time::Instant};
+use tokio::task::unconstrained;
 use tracing::{error, info, warn};
 
 use self::admission::{Admission, Checked};
@@ -27,7 +29,8 @@ use self::cleanup::Cleaner;
 use self::idle_gpus::IdleGpus;
 use self::peers::{Blocked, Reaction};
 use self::removals::{Removals, UserData};
-use self::shortages::Shortages;
+use self::starter::Starter;
+use self::telemetry::Telemetry;
 use self::termination::Termination;
 use super::attempts::Attempts;
 use super::attempts::lifecycle::{self, Action, Now, Stage, Step};
@@ -39,60 +42,47 @@ use super::disk::Disk;
 use super::driver::docker;
 use super::gpu::guard::Verdict;
 use super::gpu::{Gpus, ReportedGpus};
-use super::health::Health;
 use super::launch::LaunchBuilder;
-use super::live_results::LiveResults;
-use super::metrics::Recorder;
 use super::pressure::{self, Pressure};
 use super::staging::{self, Failure, Staged, Transfers};
 use super::supervisor::{Event, Events, Supervisor};
 use crate::data::attempt_dir::{
-    DataDir, Ended, Found, FoundState, Held, Intent, Launch, Loss, outcome_now,
+    DataDir, Found, FoundState, Held, Intent, Launch, Loss, outcome_now,
 };
 use crate::data::contact::Contact;
 use crate::data::datasets;
 use crate::data::secrets::SecretEnv;
 use crate::system::clock::{BootTime, wall_clock};
 use crate::system::gpu::GpuSnapshot;
-use crate::system::{account::RunAs, logind, machine};
+use crate::system::{account::RunAs, logind};
 use drigs_client::{
     rpc::session::{Report, Welcome},
     spawn_blocking,
 };
 use drigs_core::model::{
-    Assignment, AttemptId, EndReason, Ending, Epoch, HostPaths, HostStatus, IndexSet, Millis,
-    StopReason,
+    Assignment, AttemptId, EndReason, Ending, Epoch, HostPaths, IndexSet, Millis, StopReason,
 };
 
 pub struct Runner {
     pub admission: Admission,
     pub attempts: Attempts,
-    pub builder: LaunchBuilder,
     pub disk: Disk,
     pub events: Events,
     pub gpus: Gpus,
     pub pressure: Pressure,
-    pub results: LiveResults,
+    pub starter: Starter,
+    pub telemetry: Telemetry,
     pub termination: Termination,
     pub transfers: Transfers,
-    /// When a report is due for the attempts that have started since the last one.
-    pub start_report_at: Option<Instant>,
-    boot_id: String,
     config: Arc<Config>,
     supervisor: Supervisor,
-    health: Health,
     cleaner: Cleaner,
-    shortages: Shortages,
-    metrics: Recorder,
     idle_gpus: IdleGpus,
-    host: HostStatus,
 }
 
 /// Maximum time between the stop signal and SIGKILL for a job that exceeds its VRAM or fills a disk. It is short because other
 /// jobs need what it takes.
 const EVICTION_GRACE: Millis = Millis::from_secs(5);
-/// How long the report of a start waits, in case the attempt ends. The leader then commits once instead of twice.
-const START_REPORT_DELAY: Duration = Duration::from_millis(10);
 
 impl Runner {
     /// Detects the machine's GPUs, Docker and cgroups, and takes over the attempts `found` on disk from before the worker
@@ -134,22 +124,16 @@ impl Runner {
                 contact,
                 removals,
             ),
-            shortages: Shortages::default(),
-            results: LiveResults::default(),
-            metrics: Recorder::start(dir, found),
+            starter: Starter::new(config.clone(), dir.clone(), boot_id.clone(), builder),
+            telemetry: Telemetry::start(dir, found),
             idle_gpus: IdleGpus::default(),
-            host: machine::host_status(),
-            start_report_at: None,
-            boot_id: boot_id.clone(),
             attempts: Attempts::default(),
-            builder,
             disk,
             events,
             gpus,
             termination,
             config: config.clone(),
             supervisor,
-            health: Health::default(),
             cleaner: Cleaner::default(),
         };
         for found in found {
@@ -190,8 +174,7 @@ impl Runner {
     pub fn begin_session(&mut self, is_new_cluster: bool) {
         let outdated = self.attempts.begin_session(is_new_cluster);
         outdated.into_iter().for_each(|attempt| self.transfers.cancel(attempt));
-        self.metrics.begin_session();
-        self.results.begin_session();
+        self.telemetry.begin_session();
         self.delete_jobs(IndexSet::new());
     }
 
@@ -207,8 +190,8 @@ impl Runner {
         self.attempts.needs_report = true;
         self.cleaner.retention_period = welcome.retention;
         self.transfers.room.enable(welcome.protection);
-        self.builder.set_cluster(&welcome.cluster_id, welcome.protection).await;
-        self.pressure.enable(welcome.protection.then(|| self.builder.memory()));
+        self.starter.builder.set_cluster(&welcome.cluster_id, welcome.protection).await;
+        self.pressure.enable(welcome.protection.then(|| self.starter.builder.memory()));
     }
 
     /// Shuts the runner down and leaves all jobs running. Removes the worker's cgroups if no job needs them.
@@ -243,18 +226,20 @@ impl Runner {
     pub fn take_report(&mut self, number: u64, reported: &mut ReportedGpus) -> Report {
         self.check_setups();
         self.attempts.mark_reported();
-        self.start_report_at = None;
+        self.telemetry.mark_reported();
         let snapshot = self.offered_gpus();
         let attempts: Vec<_> = self.attempts.reports().collect();
-        let results = self.results.take_updates(&|id| attempts.iter().any(|it| it.attempt == id));
-        for (attempt, text) in self.metrics.take_warnings() {
+        let results =
+            self.telemetry.results.take_updates(&|id| attempts.iter().any(|it| it.attempt == id));
+        for (attempt, text) in self.telemetry.metrics.take_warnings() {
             self.attempts.add_warning(attempt, &text);
             self.append_notice(attempt, &text);
         }
         let waits = self.transfers.room.current();
         waits.iter().for_each(|(attempt, reason)| self.attempts.add_warning(*attempt, reason));
+        let host = self.telemetry.host_status(!attempts.is_empty());
         let problems = self
-            .shortages
+            .telemetry
             .problems()
             .chain(self.pressure.problems())
             .chain(self.admission.problem());
@@ -277,7 +262,7 @@ impl Runner {
             excess_memory: memory.excess.into_iter().collect(),
             problems: problems.chain(self.gpus.problems()).collect(),
             without_room: waits.into_iter().map(|(attempt, _)| attempt).collect(),
-            host: Some(machine::refresh_status(&mut self.host, !attempts.is_empty())),
+            host: Some(host),
             attempts,
             gpus: reported.update(&snapshot.gpus),
             settled: self.attempts.is_reconciled(),
@@ -285,11 +270,11 @@ impl Runner {
             leaving: self.termination.is_announced(),
             usage: self.gpus.usage(),
             gpu_trouble: snapshot.trouble,
-            confinement: Some(self.builder.groups.confinement()),
+            confinement: Some(self.starter.builder.groups.confinement()),
             renewal: None,
             unpausable: self.attempts.unpausable(),
             warnings: self.attempts.warnings(),
-            metrics: self.metrics.take_updates(),
+            metrics: self.telemetry.metrics.take_updates(),
             results,
         }
     }
@@ -325,7 +310,7 @@ impl Runner {
             .termination
             .is_announced()
             .then_some("the machine is about to terminate (it received a termination notice)");
-        let failed_start = || self.health.problem().map(str::to_owned);
+        let failed_start = || self.starter.problem().map(str::to_owned);
         terminating.map(str::to_owned).or_else(|| self.disk.problem()).or_else(failed_start)
     }
 
@@ -358,7 +343,7 @@ impl Runner {
     pub fn prune(&mut self) {
         self.transfers.prune();
         self.admission.prune(&self.attempts);
-        self.cleaner.prune(self.supervisor.dir(), &self.builder.groups, &self.config);
+        self.cleaner.prune(self.supervisor.dir(), &self.starter.builder.groups, &self.config);
         let assigned = self.attempts.assigned().cloned().collect();
         self.cleaner.trim_caches(self.supervisor.dir(), self.config.cache_limits, assigned);
     }
@@ -369,28 +354,19 @@ impl Runner {
 
     /// Applies the limits of all jobs together, if the running jobs were above them.
     pub async fn retry_limits(&mut self) {
-        if self.builder.groups.is_over_budget {
-            self.builder.limit_all_jobs().await;
+        if self.starter.builder.groups.is_over_budget {
+            self.starter.builder.limit_all_jobs().await;
         }
     }
 
     pub async fn on_heartbeat(&mut self) {
         self.cleaner.update_deletions(self.supervisor.dir());
         self.transfers.hand_over(self.termination.is_announced() && self.attempts.is_empty());
-        // Probe the disk, so that no job has to fail to show that it is still full.
-        if self.health.is_probe_due() {
+        if self.starter.is_probe_due() {
             self.attempts.needs_report = true;
-            match self.supervisor.probe().await {
-                Ok(()) => {
-                    // The failure may have been caused by deleted cgroups.
-                    self.builder.repair_cgroups().await;
-                    self.health.probe_succeeded();
-                }
-                Err(reason) => {
-                    self.health.back_off(reason);
-                    // Old job output may be filling the disk.
-                    self.prune();
-                }
+            if !self.starter.probe(&self.supervisor).await {
+                // Old job output may be filling the disk.
+                self.prune();
             }
         }
         self.collect_gpu_outcomes().await;
@@ -428,37 +404,25 @@ impl Runner {
                 }
                 self.attempts.set_shim(attempt, shim);
                 self.read_step(attempt);
-                self.start_report_at.get_or_insert_with(|| Instant::now() + START_REPORT_DELAY);
                 self.attempts.needs_report |= starts::is_urgent(self.attempts.assignment(attempt));
-                self.metrics.on_start(attempt, shim);
-                self.attempts.needs_report |= self.health.problem().is_some();
-                self.health = Health::default();
+                self.attempts.needs_report |= self.starter.problem().is_some();
+                self.telemetry.on_start(attempt, shim);
+                self.starter.on_start();
                 return;
             }
             Event::Ended { attempt, exit } if attempt.is_preparation() => {
                 self.send(attempt, lifecycle::Event::Exited(exit.into())).await
             }
             Event::Ended { attempt, exit } => {
-                self.metrics.on_exit(attempt, &exit);
-                exit.results.iter().for_each(|it| self.results.record(attempt, (**it).clone()));
                 exit.warning.iter().for_each(|text| self.attempts.add_warning(attempt, text));
-                // A short attempt reports no start, so its end is the proof that this worker can start jobs.
-                if matches!(exit.ended, Ended::Exit(_))
-                    && self.attempts.stage(attempt).step() == Some(Step::Starting)
-                {
-                    self.health = Health::default();
-                }
-                if let Ended::WorkerFailed { message } = &exit.ended {
-                    self.health.start_failed(attempt, message);
-                    self.builder.docker.recheck();
-                }
+                self.starter.on_exit(attempt, &exit, self.attempts.stage(attempt).step());
                 if !exit.has_run() {
                     self.transfers.cancel(attempt);
                 }
                 let assignment = self.attempts.assignment(attempt);
                 let killed = assignment.and_then(|it| self.pressure.on_exit(it, &exit));
                 killed.iter().for_each(|text| self.append_notice(attempt, text));
-                self.shortages.on_exit(attempt.task.job, &exit, killed.is_some());
+                self.telemetry.on_exit(attempt, &exit, killed.is_some());
                 self.send(attempt, lifecycle::Event::Exited(exit.into())).await;
             }
             Event::Unpausable { attempt } => {
@@ -466,7 +430,9 @@ impl Runner {
                 self.attempts.set_unpausable(attempt);
             }
             Event::Warning { attempt, text } => self.attempts.add_warning(attempt, &text),
-            Event::Results { attempt, results } => return self.results.record(attempt, results),
+            Event::Results { attempt, results } => {
+                return self.telemetry.results.record(attempt, results);
+            }
             Event::Progress { attempt, progress } => {
                 return self.attempts.set_progress(attempt, progress);
             }
@@ -512,10 +478,10 @@ impl Runner {
     /// even without a connection to the leader.
     pub async fn guard_vram(&mut self) {
         let tenants = self.attempts.tenants();
-        self.metrics.on_gpu_poll(&tenants, &self.gpus.now());
+        self.telemetry.metrics.on_gpu_poll(&tenants, &self.gpus.now());
         self.pressure.on_gpu_poll(&self.attempts, &self.gpus.now());
         let has_leak = self.gpus.has_leftovers(&tenants);
-        self.cleaner.on_gpu_reading(self.supervisor.dir(), &self.builder.groups, has_leak);
+        self.cleaner.on_gpu_reading(self.supervisor.dir(), &self.starter.builder.groups, has_leak);
         for (attempt, verdict) in self.gpus.guard(&tenants, self.attempts.is_reconciled()) {
             self.enforce(attempt, verdict, EndReason::VramLimit, EVICTION_GRACE).await;
         }
@@ -556,37 +522,15 @@ impl Runner {
     }
 
     fn start_failure(&mut self, attempt: AttemptId, failure: Failure) -> Ending {
-        match failure {
-            Failure::Job(message) => outcome_now(EndReason::StartFailed, &message),
-            Failure::Cluster(message) => outcome_now(EndReason::NodeLost, &message),
-            Failure::NoRoom(cause) => {
-                let name = &self.config.name;
-                let message = format!(
-                    "{cause}; worker {name} cannot make room for all of the job's data, so free space there, for example with `drigs storage delete JOB`"
-                );
-                Ending { lacks_room: true, ..outcome_now(EndReason::NodeLost, &message) }
-            }
-            Failure::Worker(message) => {
-                self.health.start_failed(attempt, &message);
-                self.prune();
-                outcome_now(EndReason::NodeLost, &message)
-            }
+        if matches!(failure, Failure::Worker(_)) {
+            self.prune();
         }
+        self.starter.on_failure(attempt, failure)
     }
 
     async fn on_diagnosis(&mut self, attempt: AttemptId, outcome: Ending) {
         let is_ours = self.attempts.is_ours(attempt);
         self.send(attempt, lifecycle::Event::Diagnosed { outcome, is_ours }).await;
-    }
-
-    fn with_metrics(&mut self, attempt: AttemptId, mut outcome: Ending) -> Ending {
-        outcome.metrics = self.metrics.remove(attempt);
-        if self.attempts.has_gpus(attempt)
-            && let Some(time) = setup::duration(&self.dir().attempt(attempt), &outcome)
-        {
-            outcome.metrics.get_or_insert_default().setup = time;
-        }
-        outcome
     }
 
     /// Finishes the failed GPU attempts whose cause is now known, then starts the attempts that were waiting for their resources. A
@@ -611,7 +555,7 @@ impl Runner {
 
     /// Starts, stops and archives attempts, so that the worker runs what the leader has assigned.
     pub async fn reconcile(&mut self) {
-        let capacity = Capacity { cpus: self.config.cpus, memory: self.builder.memory() };
+        let capacity = Capacity { cpus: self.config.cpus, memory: self.starter.builder.memory() };
         let blocker = self.start_blocker();
         self.gpus.update(self.attempts.executing_gpus());
         let actions = self.attempts.reconcile(capacity, now(), &mut |it| {
@@ -662,7 +606,7 @@ impl Runner {
                         }
                     }
                     Action::DiagnoseDisk(exit) => {
-                        let exit = self.with_metrics(id, exit);
+                        let exit = self.telemetry.finish(id, self.attempts.has_gpus(id), exit);
                         diagnosis = self.pressure.judge(id, self.attempts.assignment(id), exit);
                     }
                     Action::Upload(exit) => {
@@ -697,10 +641,7 @@ impl Runner {
 
     async fn download(&mut self, attempt: AttemptId) -> Result<(), Ending> {
         let assignment = self.attempts.assignment(attempt).expect("it was just admitted").clone();
-        let account = self.builder.account(&assignment, &mut self.health).await?;
-        if self.pressure.has_low_home() {
-            self.pressure.check_home(&assignment.spec, account.clone()).await?;
-        }
+        let account = self.starter.account(&assignment, &mut self.pressure).await?;
         self.transfers.download(assignment, account);
         Ok(())
     }
@@ -712,26 +653,17 @@ impl Runner {
     ) -> Result<(Launch, Option<SecretEnv>), Ending> {
         let assignment = self.attempts.assignment(attempt).expect("it was just admitted");
         let staged = self.transfers.take_download(attempt);
-        if staged.is_none() && self.pressure.has_low_home() {
-            let account = self.builder.account(assignment, &mut self.health).await?;
-            self.pressure.check_home(&assignment.spec, account).await?;
-        }
-        let launch =
-            self.builder.build(assignment, staged.as_deref(), &self.gpus, &mut self.health).await?;
+        let launch = self
+            .starter
+            .build(assignment, staged.as_deref(), &mut self.pressure, &self.gpus)
+            .await?;
         let (mut has_results, mut locks, mut job_secrets) = (false, Vec::new(), None);
         if let Some(staged) = staged {
             let replaced = HostPaths::of(&assignment.spec).directory;
             let Staged { plan, secrets, draft, directories, dataset_locks, .. } = *staged;
             (has_results, locks, job_secrets) = (plan.has_results(), dataset_locks, secrets);
-            let (dir, record, boot_id) =
-                (self.dir().attempt(attempt), launch.clone(), self.boot_id.clone());
-            let created =
-                spawn_blocking(move || dir.create_from(draft.path(), record, &boot_id)).await;
-            if let Err(error) = created.map_err(io::Error::from).flatten() {
-                let message =
-                    format!("cannot write to {}: {error}", self.dir().attempts().display());
-                return Err(self.start_failure(attempt, Failure::Worker(message)));
-            }
+            let created = self.starter.create_dir(attempt, launch.clone(), draft).await;
+            created.map_err(|failure| self.start_failure(attempt, failure))?;
             if let Some(directory) = replaced.filter(|_| directories.is_private) {
                 let text = format!(
                     "this worker cannot enter `{directory}`, where the job was submitted, so it runs in a new, empty directory: use `--files .` to upload a copy"
@@ -742,8 +674,8 @@ impl Runner {
         let warning = self.attempts.assignment(attempt).and_then(|it| self.admission.warning(it));
         warning.iter().for_each(|text| self.attempts.add_warning(attempt, text));
         self.attempts.set_launch(&launch);
-        self.metrics.insert(&launch);
-        self.attempts.assignment(attempt).inspect(|it| self.metrics.check_launchers(it));
+        self.telemetry.metrics.insert(&launch);
+        self.attempts.assignment(attempt).inspect(|it| self.telemetry.metrics.check_launchers(it));
         self.transfers.watch(attempt, has_results, locks);
         Ok((launch, job_secrets))
     }
@@ -751,9 +683,9 @@ impl Runner {
     /// Moves the directories of finished attempts to `finished/` in the background. If that fails, the worker reports those
     /// attempts again after its next restart.
     fn archive(&mut self, attempts: Vec<AttemptId>) {
-        attempts.iter().for_each(|attempt| _ = self.metrics.remove(*attempt));
+        attempts.iter().for_each(|attempt| _ = self.telemetry.metrics.remove(*attempt));
         let forget = self.supervisor.forget(attempts.clone());
-        let (dir, groups) = (self.dir().clone(), self.builder.groups.clone());
+        let (dir, groups) = (self.dir().clone(), self.starter.builder.groups.clone());
         drigs_client::spawn(cleanup::archive(forget, attempts, dir, groups));
     }
 

@@ -33,6 +33,7 @@ pub use self::{
     checkpoint::sweep as sweep_checkpoints,
     client::Connection,
     download::Staged,
+    draft::Draft,
     failure::Failure,
     output::OutputService,
     plan::{Plan, host_path, logs_of, needs_staging},
