@@ -4,7 +4,7 @@ mod any_command;
 
 use std::{
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -524,29 +524,23 @@ async fn records_list_every_task_once_from_memory_and_the_archive() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stuck_leader_loop_is_fatal() {
-    let fatals: Arc<Mutex<Vec<Fatal>>> = Arc::default();
-    let seen = fatals.clone();
-    let node = TestNode::start_with(move |fatal| seen.lock().unwrap().push(fatal)).await;
+    let (report, fatals) = std::sync::mpsc::channel();
+    let node = TestNode::start_with(move |fatal| _ = report.send(fatal)).await;
     let (raft, stopping) = (node.local.replica.raft.clone(), CancellationToken::new());
     let leading = node.lead(Lease { length: Millis::from_secs(20) }, &stopping).await;
     let terms = node.terms.subscribe();
 
-    let _watched = watchdog::start(raft.clone(), terms, Duration::from_millis(10)).unwrap();
-    let (reported, held) = (fatals.clone(), raft.clone());
-    // Holding the read lock with a writer queued blocks the leader loop, which reads the state in every round.
-    let holding = std::thread::spawn(move || {
-        held.read(|_| {
-            while reported.lock().unwrap().is_empty() {
-                std::thread::sleep(Duration::from_millis(5));
-            }
-        });
+    // A held read lock with a writer queued blocks the leader loop, which reads the state in every round. The lock must come
+    // first: a write that finishes before it blocks nothing.
+    let (fatal, changing) = raft.read(|_| {
+        let writer = raft.clone();
+        let changing =
+            tokio::spawn(async move { writer.propose(vec![put_queue()]).await.map(drop) });
+        let _watched = watchdog::start(raft.clone(), terms, Duration::from_millis(10)).unwrap();
+        (fatals.recv_timeout(TIMEOUT).expect("the watchdog fires"), changing)
     });
-    let changing = tokio::spawn(async move { raft.propose(vec![put_queue()]).await.map(drop) });
-    wait_until_async("the watchdog fires", async || !fatals.lock().unwrap().is_empty()).await;
-    let fatal = fatals.lock().unwrap()[0].clone();
     assert_eq!(fatal.exit_code, Fatal::CORE);
     assert!(fatal.message.contains("made no progress"), "{}", fatal.message);
-    holding.join().unwrap();
     changing.await.unwrap().unwrap();
     stopping.cancel();
     leading.await.unwrap();
