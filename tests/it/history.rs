@@ -193,28 +193,20 @@ fn utilization_survives_the_leader_and_a_restart() {
             peaks.iter().all(|(name, peak)| value(name) > 0.0 && value(name) <= *peak)
         })
     };
-    // On a busy disk, a read can time out. The report then lacks that controller's samples, and says so.
-    let assert_load = |lab: &Lab, stopped: usize| {
-        wait_until("the running controllers have answered", || {
-            let report = report(lab, &[]);
-            let is_complete = report["unreachable"].as_array().unwrap().len() == stopped;
-            assert!(!is_complete || has_load(&report), "{report}");
-            is_complete
-        });
+    let assert_load = |lab: &Lab, flags: &[&str]| {
+        let report = report(lab, flags);
+        assert!(has_load(&report), "{report}");
     };
     let leader = lab.leader();
     let follower = format!("controller-{}", leader % 3 + 1);
-    // A report merges all controllers' samples, so only the files show who has recorded the load.
     wait_until("every controller has recorded the load", || {
         let load = "allocated > 0 AND busy > 0 AND waiting > 0";
         CONTROLLERS.iter().all(|name| count_rows(&lab, name, "utilization", load) > 0)
     });
-    wait_until("a follower reports the load", || {
-        has_load(&report(&lab, &["-H", &lab.address(&follower), "--stale"]))
-    });
+    assert_load(&lab, &["-H", &lab.address(&follower), "--stale"]);
 
     lab.kill(&format!("controller-{leader}"));
-    assert_load(&lab, 1);
+    assert_load(&lab, &[]);
     let table = lab.run_ok(&["utilization"]);
     assert!(table.contains("WAITING TASKS"), "{table}");
     assert!(table.contains(&format!("controller {leader} could not be read")), "{table}");
@@ -227,8 +219,7 @@ fn utilization_survives_the_leader_and_a_restart() {
     // One controller has no quorum, so it takes no new samples.
     CONTROLLERS.iter().for_each(|name| lab.kill(name));
     lab.restart(&follower);
-    wait_for_history(&lab, 2);
-    assert_load(&lab, 2);
+    assert_load(&lab, &[]);
 
     for (arguments, problem) in [
         (["--step", "90s"], "use whole minutes"),
@@ -243,6 +234,30 @@ fn utilization_survives_the_leader_and_a_restart() {
             text(&refused)
         );
     }
+}
+
+#[test]
+fn only_a_controller_without_a_quorum_reports_samples_after_its_clock() {
+    let mut lab = Lab::start(&["--controllers", "3", "--workers", "0"]);
+    let name = CONTROLLERS[0];
+    wait_until("a sample is stored", || count_rows(&lab, name, "utilization", "samples > 0") > 0);
+    CONTROLLERS.iter().for_each(|name| lab.kill(name));
+    let a_day_later =
+        "INSERT INTO utilization SELECT max(minute) + 86400000, 1, 7, 0, 0, 0, 0 FROM utilization";
+    rusqlite::Connection::open(history_file(&lab, name)).unwrap().execute(a_day_later, []).unwrap();
+    let has_it = |report: &UtilizationReport| report.points.iter().any(|point| point.gpus == 7);
+
+    lab.restart(name);
+    let report = utilization(&lab);
+    assert!(has_it(&report), "{report:?}");
+    assert!(report.points.iter().all(|point| point.at < report.until_at), "{report:?}");
+
+    // A majority knows the time, so the sample can only be from before that was set back.
+    CONTROLLERS[1..].iter().for_each(|name| lab.restart(name));
+    wait_until("the sample is left out", || {
+        let report = utilization(&lab);
+        report.unreachable.is_empty() && !report.points.is_empty() && !has_it(&report)
+    });
 }
 
 #[test]

@@ -251,7 +251,7 @@ impl LocalApi {
                 Reply::GetEvents(Box::pin(events.poll(filter, consistency)).await)
             }
             Call::GetUtilization { filter, .. } => Reply::GetUtilization(
-                utilization::report(&events.file, filter, replica.clock.now()).await?,
+                utilization::report(&events.file, filter, &replica.clock).await?,
             ),
             Call::GetStatus { .. } => Reply::GetStatus(self.summarize().await),
             Call::GetCluster {} => Reply::GetCluster(raft.cluster_view().await),

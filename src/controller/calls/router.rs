@@ -145,16 +145,17 @@ impl Router {
         &self,
         filter: UtilizationFilter,
     ) -> Result<UtilizationReport, ApiError> {
-        let mut report = filter.empty_report(self.0.local.replica.clock.now())?;
+        let mut collector = utilization::Collector::new(filter, &self.0.local.replica.clock)?;
+        let mut unreachable = Vec::new();
         let call = Call::GetUtilization { filter, consistency: Consistency::Stale };
         // No controller has the id 0, so all are asked.
         for (id, reply) in self.0.broadcast(&call, 0).await {
             match reply {
-                Some(Reply::GetUtilization(other)) => utilization::merge(&mut report, other.points),
-                _ => report.unreachable.push(id),
+                Some(Reply::GetUtilization(other)) => collector.merge(other.points),
+                _ => unreachable.push(id),
             }
         }
-        Ok(report)
+        Ok(collector.finish(unreachable))
     }
 
     /// Lists the services, with the gateways of all controllers that respond.
@@ -197,7 +198,7 @@ impl Router {
         if let Some(after) = gap_after {
             events::fill_gap(&mut page, &after, &others);
         }
-        events::merge(&mut page, others, limit, self.0.local.replica.clock.now());
+        events::merge(&mut page, others, limit, self.0.local.replica.clock.confirmed_now());
         Ok(page)
     }
 }

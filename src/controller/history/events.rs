@@ -308,11 +308,12 @@ pub fn fill_gap(page: &mut EventPage, after: &EventCursor, others: &[(NodeId, Ev
 ///
 /// Pass a `limit` if the client asked for the newest N events. The page is then cut to that size. Before that, it also gets any
 /// cluster events that only other controllers have, such as those from before this controller joined or while it was down.
+/// `now` is the [confirmed](crate::raft::Clock::confirmed_now) time.
 pub fn merge(
     page: &mut EventPage,
     others: Vec<(NodeId, EventPage)>,
     limit: Option<usize>,
-    now: Timestamp,
+    now: Option<Timestamp>,
 ) {
     let complete_since = page.known_since_at;
     let (mut records, logged): (Vec<_>, _) = page.events.drain(..).partition(is_audit);
@@ -335,7 +336,8 @@ pub fn merge(
     }
     page.events.extend(by_time.into_values().flatten().chain(records));
     // Events in the future are from before cluster time was set back, and must not displace the newest.
-    page.events.order_by_key(|it| (it.happened_at.since(now).0 < MAX_SKEW_MS, it.happened_at));
+    let is_past = |at: Timestamp| now.is_none_or(|now| at.since(now).0 < MAX_SKEW_MS);
+    page.events.order_by_key(|it| (is_past(it.happened_at), it.happened_at));
     if let Some(limit) = limit {
         page.events.drain(..page.events.len().saturating_sub(limit));
     }
@@ -375,8 +377,15 @@ mod tests {
     #[test]
     fn events_from_before_time_was_set_back_do_not_hide_new_ones() {
         let mut page = page(1, 0, &[(9_000_000, "ASKED"), (9_000_001, "HOLD"), (50, "STARTED")]);
-        merge(&mut page, Vec::new(), Some(1), Timestamp(40));
+        merge(&mut page, Vec::new(), Some(1), Some(Timestamp(40)));
         assert_eq!(page.events[0].event, "STARTED");
+    }
+
+    #[test]
+    fn an_unconfirmed_clock_hides_no_new_event() {
+        let mut page = page(1, 0, &[(50, "STARTED"), (9_000_000, "DENIED")]);
+        merge(&mut page, Vec::new(), Some(1), None);
+        assert_eq!(page.events[0].event, "DENIED");
     }
 
     fn merged(limit: usize) -> String {
@@ -385,7 +394,7 @@ mod tests {
         let second = [(30, "SUBMITTED"), (50, "QUEUE"), (50, "STARTED"), (60, "COMPLETED")];
         let third = [(10, "LEADER"), (45, "HOLD"), (55, "DENIED"), (70, "QUEUE")];
         let others = vec![(2, self::page(2, 20, &second)), (3, self::page(3, 40, &third))];
-        merge(&mut page, others, Some(limit), Timestamp(70));
+        merge(&mut page, others, Some(limit), Some(Timestamp(70)));
         format!("known since {}\n{}", page.known_since_at.0, lines(&page))
     }
 

@@ -46,6 +46,8 @@ struct Readings {
     ahead: u64,
     /// The state's [total](drigs_core::state::TimeShifts::set_back), as far as `ahead` includes it.
     set_back: Millis,
+    /// Whether `ahead` has ever included the clocks of a majority.
+    is_confirmed: bool,
     own: NodeId,
     voters: BTreeSet<NodeId>,
     /// Each controller's wall clock, stored as an offset in milliseconds from this machine's `CLOCK_BOOTTIME`. Adding the current
@@ -75,6 +77,13 @@ impl Clock {
 
     pub fn now(&self) -> Timestamp {
         self.steady().now()
+    }
+
+    /// Returns the time, if this controller has read the clocks of a majority since it started. Until then, [`Clock::now`] continues
+    /// from the last applied log entry, and can be behind by any amount.
+    pub(crate) fn confirmed_now(&self) -> Option<Timestamp> {
+        let is_confirmed = self.readings.lock().is_confirmed;
+        is_confirmed.then(|| self.now())
     }
 
     /// Returns a clock for measuring intervals. It starts at the current time and never jumps, even if this clock is later set
@@ -161,6 +170,7 @@ impl Clock {
         offsets.insert(*own, self.steady.offset_to(self.wall()));
         let Some(quorum_time) = quorum_time(&readings.voters, &readings.offsets) else { return };
         readings.ahead = readings.ahead.max(quorum_time);
+        readings.is_confirmed = true;
         readings.log_skew();
     }
 }
