@@ -10,18 +10,17 @@ use crate::lab::{Lab, alive, lines, shell, text, wait_until};
 #[test]
 fn any_running_controller_can_be_backed_up() {
     let mut lab = Lab::start(&["--controllers", "3", "--workers", "1"]);
-    for number in 0..5 {
+    for number in 0..2 {
         lab.submit(JobSpec { held: true, ..shell(&format!("job-{number}"), "true") });
     }
     let cluster = lab.wait(lab.client.cluster()).unwrap().cluster_id;
     for id in 1..=3 {
         let file = lab.dir.path().join(format!("from-{id}.drigs")).display().to_string();
         let address = lab.address(&format!("controller-{id}"));
-        // Followers may be an entry behind.
-        wait_until("the backup contains all jobs", || {
-            let made = lab.run_ok(&["-H", &address, "-o", "json", "cluster", "backup", &file]);
-            made.contains("\"jobs_submitted\": 5")
-        });
+        // A follower learns of the last commit only with the leader's next message.
+        lab.submit(JobSpec { held: true, ..shell(&format!("before-{id}"), "true") });
+        let made = lab.run_ok(&["-H", &address, "-o", "json", "cluster", "backup", &file]);
+        assert!(made.contains(&format!("\"jobs_submitted\": {}", 2 + id)), "{made}");
         let shown = lab.run_ok(&["cluster", "inspect-backup", &file]);
         assert!(shown.contains("verified") && shown.contains(&cluster), "{shown}");
         assert!(shown.contains(&format!("by controller {id}")), "{shown}");
@@ -99,10 +98,8 @@ fn a_restored_cluster_does_not_duplicate_running_jobs() {
     let (waits, waits_file) = witness(&lab, "waits", "sleep 600");
     let waits = lab.submit(JobSpec { held: true, ..waits });
     let backup = lab.dir.path().join("b.drigs").display().to_string();
-    // The backup may come from a follower that is behind.
-    wait_until("the backup contains both jobs", || {
-        lab.run_ok(&["-o", "json", "cluster", "backup", &backup]).contains("\"jobs_submitted\": 2")
-    });
+    let made = lab.run_ok(&["-o", "json", "cluster", "backup", &backup]);
+    assert!(made.contains("\"jobs_submitted\": 2"), "{made}");
 
     // The restored cluster will not know that this job started.
     lab.run_ok(&["release", &waits.to_string()]);

@@ -14,6 +14,7 @@ mod writes;
 use std::{
     collections::BTreeSet,
     sync::{Arc, OnceLock},
+    time::Duration,
 };
 
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -260,7 +261,7 @@ impl LocalApi {
                 Box::pin(self.secrets.prepare_member_change(&action)).await?;
                 Reply::ActOnMembers(Box::pin(changes.act_on_members(action)).await?)
             }
-            Call::Backup {} => Reply::Backup(self.start_backup()?),
+            Call::Backup {} => Reply::Backup(Box::pin(self.start_backup()).await?),
             _ => unreachable!("every call has an arm"),
         })
     }
@@ -305,9 +306,16 @@ impl LocalApi {
         problems::list((&members, down), &self.list_workers(), gpus, lab.map(Arc::as_ref), others)
     }
 
-    fn start_backup(&self) -> Result<BackupStream, ApiError> {
-        let Some(chunks) = self.replica.raft.backup() else {
-            let id = self.replica.raft.id();
+    /// Streams a backup with every acknowledged write. Without a leader, the backup has what this controller has applied.
+    async fn start_backup(&self) -> Result<BackupStream, ApiError> {
+        const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+        let (raft, id) = (&self.replica.raft, self.replica.raft.id());
+        if raft.living_leader().await.is_some() && !raft.catch_up(CATCH_UP_TIMEOUT).await {
+            return Err(unavailable(format!(
+                "controller {id} is behind the leader, so its backup would lack recent changes: retry, or use another controller"
+            )));
+        }
+        let Some(chunks) = raft.backup() else {
             let message = format!(
                 "controller {id} is already making a backup: retry later or use another controller"
             );
