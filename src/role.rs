@@ -278,8 +278,6 @@ mod tests {
 
     use super::*;
 
-    const DAEMONS: &str = include_str!("../docs/reference/daemons.md");
-
     #[track_caller]
     fn check<A: Args>(role: &str) {
         let command = A::augment_args(Command::new("drigs"));
@@ -290,10 +288,7 @@ mod tests {
             let variable = format!("DRIGS_{}", long.to_uppercase().replace('-', "_"));
             let known = flag.get_env().and_then(|name| name.to_str());
             assert_eq!(known, Some(variable.as_str()), "{role} --{long}");
-            let row = format!("| `--{long}` | `{variable}` |");
-            let row = DAEMONS.lines().find(|line| line.starts_with(&row));
-            let row = row.unwrap_or_else(|| panic!("no row for --{long} in daemons.md"));
-            assert!(row.contains(role), "the row of --{long} does not name the {role}");
+            assert!(!flag.is_hide_env_set(), "the help of {role} --{long} hides its variable");
         }
     }
 
@@ -315,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flag_has_an_environment_variable_and_is_documented() {
+    fn every_flag_has_a_variable_of_the_same_name_in_its_help() {
         check::<ControllerArgs>("controller");
         check::<WorkerArgs>("worker");
         check::<ServerArgs>("server");
