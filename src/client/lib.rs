@@ -19,6 +19,8 @@ pub mod rpc;
 pub mod spec;
 mod task;
 pub mod telemetry;
+mod walk_dir;
 
 pub use self::clock::wall_clock;
 pub use self::task::{spawn, spawn_blocking};
+pub use self::walk_dir::walk_dir;

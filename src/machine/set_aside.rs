@@ -85,7 +85,7 @@ fn scan(layout: &Layout, deletion: Option<&str>, previous: &[SetAside]) -> Vec<S
             }
         }
         let note = cut(fs::read_to_string(path.join(NOTE)).as_deref().unwrap_or(default_note));
-        listed.push(SetAside { name, size: size(path), note, error });
+        listed.push(SetAside { name, size: size(&path), note, error });
     }
     listed.sort_by_key(|it| Reverse(it.size));
     listed
@@ -105,16 +105,8 @@ fn find(layout: &Layout) -> Vec<Directory> {
 }
 
 /// Returns the disk space of what can be read, without following links.
-fn size(path: PathBuf) -> Bytes {
-    let (mut pending, mut blocks) = (vec![path], 0);
-    while let Some(path) = pending.pop() {
-        let Ok(found) = path.symlink_metadata() else { continue };
-        blocks += found.blocks();
-        if found.is_dir() {
-            pending.extend(children(&path));
-        }
-    }
-    Bytes(blocks * 512)
+fn size(path: &Path) -> Bytes {
+    Bytes(drigs_client::walk_dir(path).flatten().map(|(_, it)| it.blocks() * 512).sum())
 }
 
 fn children(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {

@@ -2,10 +2,7 @@
 
 mod download;
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
 use serde_json::json;
@@ -168,11 +165,15 @@ async fn upload(
         None => (most, "upload limit", "split it"),
     };
     let mut size = 0;
-    if measure(&real, &mut size, limit).map_err(unreadable)? {
-        return Err(Failure::usage(format!(
-            "`{}` is larger than the {name} of {limit}, and every controller stores a copy; use --command or --worker-path, or {remedy}",
-            path.display()
-        )));
+    for entry in drigs_client::walk_dir(&real) {
+        let (_, metadata) = entry.map_err(unreadable)?;
+        size += if metadata.is_dir() { 0 } else { metadata.len() };
+        if size > limit.0 {
+            return Err(Failure::usage(format!(
+                "`{}` is larger than the {name} of {limit}, and every controller stores a copy; use --command or --worker-path, or {remedy}",
+                path.display()
+            )));
+        }
     }
     let store = session.api.blobs().chunks(Scope::User(Some(owner.clone())));
     let counts = Progress::default();
@@ -182,21 +183,6 @@ async fn upload(
         progress::show(screen, "uploading", total, &|| counts.done(), uploading).await?;
     screen.warn(&walked.skipped);
     Ok(TreeRef { root: summary.root, size: Bytes(summary.size) })
-}
-
-/// Adds the sizes of the files at and below `path` to `total`. Returns whether that exceeds `limit`, as soon as it does.
-fn measure(path: &Path, total: &mut u64, limit: Bytes) -> std::io::Result<bool> {
-    let metadata = fs::symlink_metadata(path)?;
-    if !metadata.is_dir() {
-        *total += metadata.len();
-        return Ok(*total > limit.0);
-    }
-    for entry in fs::read_dir(path)? {
-        if measure(&entry?.path(), total, limit)? {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }
 
 fn read(path: &Path, limit: Bytes, sink: &mut dyn Sink) -> blob::Result<Walked> {

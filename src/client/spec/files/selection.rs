@@ -275,8 +275,7 @@ fn precomposed(path: PathBuf) -> PathBuf {
 
 /// Whether a directory holds more than empty directories, or cannot be read.
 fn has_files(directory: &Path) -> bool {
-    let Ok(entries) = fs::read_dir(directory) else { return true };
-    entries.flatten().any(|it| !it.file_type().is_ok_and(|it| it.is_dir()) || has_files(&it.path()))
+    !crate::walk_dir(directory).all(|it| it.is_ok_and(|(_, it)| it.is_dir()))
 }
 
 fn is_special(metadata: &fs::Metadata) -> bool {

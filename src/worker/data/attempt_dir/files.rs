@@ -27,12 +27,9 @@ pub fn unpack(packed: &[u8], into: &Path) -> io::Result<()> {
 
 /// Changes the owner of `path` recursively, without following symbolic links. Requires root.
 pub fn chown_recursive(path: &Path, owner: &Account) -> io::Result<()> {
-    if fs::symlink_metadata(path)?.is_dir() {
-        for entry in fs::read_dir(path)? {
-            chown_recursive(&entry?.path(), owner)?;
-        }
-    }
-    lchown(path, Some(owner.uid), Some(owner.gid))
+    // The owner gets a directory only after its contents, so cannot replace them meanwhile.
+    let all: Vec<_> = drigs_client::walk_dir(path).collect::<io::Result<_>>()?;
+    all.iter().rev().try_for_each(|(path, _)| lchown(path, Some(owner.uid), Some(owner.gid)))
 }
 
 /// Lets all users traverse `directory`, but not list it.

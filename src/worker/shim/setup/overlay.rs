@@ -82,19 +82,14 @@ impl<'a> Overlay<'a> {
 
 /// Replaces each hard-linked file in `env` by a copy, so that the job cannot change the cache.
 pub fn copy_links(env: &Path) -> io::Result<()> {
-    let (mut pending, copy) = (vec![env.to_owned()], env.join("copy"));
-    while let Some(dir) = pending.pop() {
-        for entry in Vec::from_iter(dir.read_dir()?) {
-            let path = entry?.path();
-            let metadata = path.symlink_metadata()?;
-            if metadata.is_dir() {
-                pending.push(path);
-            } else if metadata.is_file() && metadata.nlink() > 1 {
-                fs::copy(&path, &copy)?;
-                // Bytecode is valid only with its source's time.
-                fs::File::open(&copy)?.set_modified(metadata.modified()?)?;
-                fs::rename(&copy, &path)?;
-            }
+    let copy = env.join("copy");
+    for entry in Vec::from_iter(drigs_client::walk_dir(&env.join("."))) {
+        let (path, metadata) = entry?;
+        if metadata.is_file() && metadata.nlink() > 1 {
+            fs::copy(&path, &copy)?;
+            // Bytecode is valid only with its source's time.
+            fs::File::open(&copy)?.set_modified(metadata.modified()?)?;
+            fs::rename(&copy, &path)?;
         }
     }
     Ok(())

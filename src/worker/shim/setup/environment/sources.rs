@@ -190,15 +190,7 @@ impl Sources {
 
 /// Returns `root` and everything below it. Follows no link.
 pub fn list(root: &Path) -> io::Result<Listing> {
-    let (mut pending, mut found) = (vec![root.to_owned()], Vec::new());
-    while let Some(path) = pending.pop() {
-        let metadata = path.symlink_metadata()?;
-        if metadata.is_dir() {
-            path.read_dir()?.try_for_each(|it| it.map(|it| pending.push(it.path())))?;
-        }
-        found.push((path, metadata));
-    }
-    Ok(found.into_iter().into_map())
+    drigs_client::walk_dir(root).collect()
 }
 
 /// Returns what changes when a file is written or replaced.
