@@ -58,12 +58,12 @@ impl Processes {
                     all.join(", ")
                 )
             })?;
-            ensure!(!is_running(*pid, layout), "{name} is already running (pid {pid})");
+            ensure!(!keeps_running(*pid, layout), "{name} is already running (pid {pid})");
         }
         let is_wanted = |name: &String| names.is_empty() || names.contains(name);
         let mut processes = Processes { layout: layout.clone(), running: BTreeMap::new() };
         for (name, pid) in recorded.iter().filter(|(name, _)| is_wanted(name)) {
-            if is_running(*pid, layout) {
+            if keeps_running(*pid, layout) {
                 continue;
             }
             // A process that was just killed may still hold its ports.
@@ -269,6 +269,21 @@ pub fn is_running(pid: u32, layout: &Layout) -> bool {
     String::from_utf8_lossy(&line).contains(&dir)
 }
 
+/// Like [`is_running`], but false for a process that has been sent SIGKILL. On a busy machine, it does not act on that at once.
+fn keeps_running(pid: u32, layout: &Layout) -> bool {
+    #[cfg(target_os = "linux")]
+    if is_killed(pid) {
+        return false;
+    }
+    is_running(pid, layout)
+}
+
+#[cfg(target_os = "linux")]
+fn is_killed(pid: u32) -> bool {
+    let status = procfs::process::Process::new(pid.cast_signed()).and_then(|it| it.status());
+    status.is_ok_and(|it| it.shdpnd & (1 << (rustix::process::Signal::KILL.as_raw() - 1)) != 0)
+}
+
 /// Returns whether a process has begun to exit but still has live threads, which may keep its files and ports open. Such a
 /// process has an empty `/proc/PID/cmdline`.
 fn is_exiting(pid: u32) -> bool {
@@ -344,4 +359,19 @@ fn setting(variable: &str, default: &str) -> String {
 
 pub fn controller_name(id: u64) -> String {
     format!("controller-{id}")
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_counts_as_killed_once_the_signal_is_sent() {
+        let mut child = std::process::Command::new("sleep").arg("600").spawn().unwrap();
+        let before = is_killed(child.id());
+        child.kill().unwrap();
+        let after = is_killed(child.id());
+        child.wait().unwrap();
+        assert_eq!((before, after), (false, true));
+    }
 }
