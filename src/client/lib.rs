@@ -15,6 +15,7 @@ pub mod durable;
 pub mod firewall;
 pub mod last_error;
 pub mod package;
+pub mod proc;
 pub mod rpc;
 pub mod spec;
 mod task;

@@ -3,10 +3,10 @@
 //! `scp` removes the `~/`, because it expects SFTP to start at home. A job's starts in its working directory, and only the command line
 //! of `scp` shows which one is meant.
 
-use std::{fs, iter, os::unix::process::parent_id, path::Path, process::Command};
+use std::{iter, os::unix::process::parent_id, path::Path, process::Command};
 
 use crate::Failure;
-use drigs_client::telemetry::print_stderr;
+use drigs_client::{proc, telemetry::print_stderr};
 
 /// A shell, `ssh`, and `scp`.
 const MAX_ANCESTORS: usize = 3;
@@ -34,13 +34,8 @@ pub fn run(host: &str) -> Result<(), Failure> {
 
 /// Returns the parent and the command line of a process.
 fn process(pid: u32) -> Option<(u32, Vec<String>)> {
-    if let Ok(status) = fs::read_to_string(format!("/proc/{pid}/status")) {
-        let parent = status.lines().find_map(|it| it.strip_prefix("PPid:"))?.trim().parse().ok()?;
-        let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-        return Some((
-            parent,
-            String::from_utf8_lossy(&line).split('\0').map(String::from).collect(),
-        ));
+    if let Some(stat) = proc::stat(pid) {
+        return Some((stat.ppid.cast_unsigned(), proc::strings(pid, "cmdline")?));
     }
     let listed = Command::new("ps")
         .args(["-ww", "-oppid=", "-oargs=", "-p", &pid.to_string()])

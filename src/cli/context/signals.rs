@@ -5,6 +5,7 @@ use std::{future::poll_fn, task::Poll};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::Failure;
+use drigs_client::proc;
 
 pub struct Signals(Vec<(u8, Signal)>);
 
@@ -20,9 +21,7 @@ impl Signals {
 
     /// Whether this process ignores a signal, as it does SIGHUP under `nohup`. Returns `None` on a system without `/proc`.
     pub fn is_ignored(number: i32) -> Option<bool> {
-        let status = std::fs::read_to_string("/proc/self/status").ok()?;
-        let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
-        Some((u64::from_str_radix(mask.trim(), 16).ok()? >> (number - 1)) & 1 == 1)
+        Some(proc::has_signal(proc::status("self")?.sigign, number))
     }
 
     /// Waits for a signal and returns its number. Cancel safe.

@@ -186,10 +186,7 @@ fn reserve(port: u16) -> Option<TcpListener> {
 
 /// Returns the start of `ip_local_port_range` (see `ip(7)`), or the kernel's default if it is unreadable.
 fn first_ephemeral_port() -> u16 {
-    fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")
-        .ok()
-        .and_then(|range| range.split_whitespace().next()?.parse().ok())
-        .unwrap_or(32_768)
+    drigs_client::proc::first_ephemeral_port().unwrap_or(32_768)
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
 use crate::lab::layout::{Endpoints, Layout};
+use drigs_client::proc;
 
 /// The controller and worker processes that this run of `drigs lab` started.
 pub struct Processes {
@@ -264,34 +265,25 @@ pub fn running_names(layout: &Layout) -> Vec<String> {
 /// Returns whether a test cluster process is still running. PIDs can be reused, so its command line must name the cluster's
 /// directory.
 pub fn is_running(pid: u32, layout: &Layout) -> bool {
-    let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let dir = layout.dir.display().to_string();
-    String::from_utf8_lossy(&line).contains(&dir)
+    proc::strings(pid, "cmdline").is_some_and(|words| words.iter().any(|it| it.contains(&dir)))
 }
 
 /// Like [`is_running`], but false for a process that has been sent SIGKILL. On a busy machine, it does not act on that at once.
 fn keeps_running(pid: u32, layout: &Layout) -> bool {
-    #[cfg(target_os = "linux")]
-    if is_killed(pid) {
-        return false;
-    }
-    is_running(pid, layout)
+    !is_killed(pid) && is_running(pid, layout)
 }
 
-#[cfg(target_os = "linux")]
 fn is_killed(pid: u32) -> bool {
-    let status = procfs::process::Process::new(pid.cast_signed()).and_then(|it| it.status());
-    status.is_ok_and(|it| it.shdpnd & (1 << (rustix::process::Signal::KILL.as_raw() - 1)) != 0)
+    proc::status(pid).is_some_and(|it| proc::has_signal(it.shdpnd, libc::SIGKILL))
 }
 
 /// Returns whether a process has begun to exit but still has live threads, which may keep its files and ports open. Such a
 /// process has an empty `/proc/PID/cmdline`.
 fn is_exiting(pid: u32) -> bool {
-    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    let stats = threads.filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok());
-    let state = |stat: String| stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
-    let has_line = fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty());
-    !has_line && stats.filter_map(state).any(|state| !matches!(state, 'Z' | 'X'))
+    let mut threads = proc::threads(pid).filter_map(|it| proc::thread_stat(pid, it));
+    proc::strings(pid, "cmdline").is_none_or(|words| words.is_empty())
+        && threads.any(|it| !matches!(it.state, 'Z' | 'X'))
 }
 
 /// Stops a test cluster that `drigs lab --detach` left running in the background, and all its jobs.

@@ -4,7 +4,7 @@
 //! SIGTERM, which would leave the tasks of its steps no time to handle that signal.
 
 use std::{
-    fs, io,
+    io,
     os::unix::process::ExitStatusExt as _,
     process::{Command, ExitStatus},
     time::{Duration, Instant},
@@ -14,6 +14,7 @@ use futures::{StreamExt as _, stream};
 use rustix::process::{Pid, Signal, getppid, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
 
+use drigs_client::proc;
 use drigs_core::model::JobSpec;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -63,10 +64,5 @@ async fn forward_signals(command: Command) -> io::Result<(ExitStatus, bool)> {
 /// Whether a process that `docker exec` started is running in this container. The parent of such a process is outside the
 /// container, so its parent id is shown as 0.
 fn has_tasks() -> bool {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let mut others = entries.filter(|entry| entry.file_name() != "1");
-    others.any(|entry| {
-        let status = fs::read_to_string(entry.path().join("status")).unwrap_or_default();
-        status.lines().any(|line| line == "PPid:\t0")
-    })
+    proc::pids().any(|pid| pid != 1 && proc::stat(pid).is_some_and(|it| it.ppid == 0))
 }

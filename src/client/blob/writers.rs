@@ -40,7 +40,8 @@ pub fn open(files: &Files<'_>, pids: Option<&[i32]>) -> BTreeMap<u64, bool> {
     found
 }
 
-/// Returns the inode numbers of the files that have a shared, writable mapping.
+/// Returns the inode numbers of the files that have a shared, writable mapping. It compares names as bytes, which
+/// [`proc`](crate::proc) cannot.
 pub fn mapped(files: &Files<'_>, pids: Option<&[i32]>) -> BTreeSet<u64> {
     let inspect = |line: &[u8]| {
         let mut fields = line.splitn(6, |it| *it == b' ');
@@ -55,9 +56,7 @@ pub fn mapped(files: &Files<'_>, pids: Option<&[i32]>) -> BTreeSet<u64> {
 }
 
 fn processes(files: &Files<'_>, pids: Option<&[i32]>) -> impl Iterator<Item = PathBuf> + use<> {
-    let all = || {
-        list(Path::new("/proc")).filter_map(|it| it.file_name().to_str()?.parse().ok()).collect()
-    };
+    let all = || crate::proc::pids().collect();
     let pids = if files.is_empty() { Vec::new() } else { pids.map_or_else(all, <[i32]>::to_vec) };
     pids.into_iter().map(|it| format!("/proc/{it}").into())
 }

@@ -10,6 +10,7 @@ use std::{
     sync::LazyLock,
 };
 
+use data_encoding::HEXLOWER;
 use rustix::{
     event::epoll,
     fs::{AtFlags, CWD, accessat, major, minor, statfs},
@@ -18,6 +19,7 @@ use rustix::{
     thread::{set_thread_res_gid, set_thread_res_uid},
 };
 
+use crate::proc::{self, MountInfo};
 use drigs_core::model::{Access, DirectoryId, Storage};
 
 /// The magic numbers of ext2 to ext4, XFS, Btrfs, ZFS, F2FS, bcachefs, OverlayFS and SquashFS. See `statfs(2)`.
@@ -41,11 +43,11 @@ const MIN_HANDLE_BYTES: usize = 8;
 
 /// The values of [`DirectoryId::machine`] and [`DirectoryId::boot`].
 static MACHINE: LazyLock<(String, String)> = LazyLock::new(|| {
-    let read = |path| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
+    let id = fs::read_to_string("/etc/machine-id").unwrap_or_default();
     // machine-id(5) asks that the id itself is not sent anywhere.
-    let keyed = format!("drigs {}", read("/etc/machine-id"));
+    let keyed = format!("drigs {}", id.trim());
     let hash = ring::digest::digest(&ring::digest::SHA256, keyed.as_bytes());
-    (hex(&hash.as_ref()[..8]), read("/proc/sys/kernel/random/boot_id"))
+    (HEXLOWER.encode(&hash.as_ref()[..8]), proc::boot_id().unwrap_or_default())
 });
 
 /// # Errors
@@ -59,9 +61,7 @@ pub fn read(path: &str) -> io::Result<DirectoryId> {
         _ if MEMORY.contains(&magic) => Storage::Memory,
         _ => Storage::Network,
     };
-    let source = (storage == Storage::Network).then(|| {
-        source(&fs::read_to_string("/proc/self/mountinfo").unwrap_or_default(), status.dev())
-    });
+    let source = (storage == Storage::Network).then(|| source(&proc::mounts(), status.dev()));
     let (machine, boot) = MACHINE.clone();
     Ok(DirectoryId {
         path: path.to_owned(),
@@ -143,21 +143,16 @@ fn handle(path: &Path) -> Option<String> {
         libc::syscall(call, libc::AT_FDCWD, path.as_ptr(), &raw mut found, &raw mut mount, flags)
     };
     let bytes = found.bytes.get(..found.length as usize).filter(|_| result == 0)?;
-    (bytes.len() >= MIN_HANDLE_BYTES).then(|| hex(bytes))
+    (bytes.len() >= MIN_HANDLE_BYTES).then(|| HEXLOWER.encode(bytes))
 }
 
-/// Returns the source of the mount of `device`, if it names another machine. `mounts` has the format of `proc_pid_mountinfo(5)`.
-fn source(mounts: &str, device: u64) -> Option<String> {
+/// Returns the source of the mount of `device`, if it names another machine.
+fn source(mounts: &[MountInfo], device: u64) -> Option<String> {
     let device = format!("{}:{}", major(device), minor(device));
-    let line = mounts.lines().find(|it| it.split(' ').nth(2) == Some(&device))?;
-    let source = line.split_once(" - ")?.1.split(' ').nth(1)?;
+    let source = mounts.iter().find(|it| it.majmin == device)?.mount_source.as_deref()?;
     let host = source.strip_prefix("//").or(source.contains(':').then_some(source))?;
     let is_local = ["localhost", "127.", "[::1]"].iter().any(|it| host.starts_with(it));
     (!is_local).then(|| source.to_owned())
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|it| format!("{it:02x}")).collect::<Vec<_>>().concat()
 }
 
 #[cfg(test)]
@@ -180,6 +175,7 @@ mod tests {
     fn only_a_source_on_another_machine_counts() {
         let mounts = "1 0 0:50 / /a\\040b rw shared:1 - nfs4 nas:/home rw\n2 0 0:51 / /c rw - fuse ceph-fuse rw\n\
                       3 0 0:52 / /d rw - nfs localhost:/home rw\n4 0 0:53 / /e rw - cifs //nas/home rw";
+        let mounts = &proc::parse_mounts(mounts);
         let found = [50, 51, 52, 53, 54].map(|it| source(mounts, rustix::fs::makedev(0, it)));
         assert_eq!(found.map(Option::unwrap_or_default), ["nas:/home", "", "", "//nas/home", ""]);
     }

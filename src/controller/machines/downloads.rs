@@ -153,7 +153,7 @@ fn describe(mut file: File, program: &str) -> io::Result<ProgramDownload> {
     }
     Ok(ProgramDownload {
         path: format!("/programs/{program}"),
-        sha256: sha256.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect(),
+        sha256: data_encoding::HEXLOWER.encode(sha256.finish().as_ref()),
         size: blake3.count(),
         architecture: std::env::consts::ARCH.to_owned(),
     })

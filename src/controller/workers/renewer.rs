@@ -53,11 +53,10 @@ impl Renewer {
             error!(path = %path.display(), %error, "cannot read the file of revoked worker leases, so this controller will not renew any lease; when all workers are reachable, delete the file and restart the controller");
             Fences::refuse_all()
         });
-        let machine = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         Renewer(Arc::new(Inner {
             raft,
             admission,
-            machine: machine.trim().to_owned(),
+            machine: drigs_client::proc::boot_id().unwrap_or_default(),
             renewals: Mutex::new(Renewals::new(fences.clone(), clock.now())),
             clock,
             saved: Mutex::new(fences),

@@ -110,7 +110,7 @@ async fn install(package: Package<'_>, target: &Path, network: &Env) -> anyhow::
 }
 
 fn sha256(bytes: &[u8]) -> String {
-    String::from_iter(digest(&SHA256, bytes).as_ref().iter().map(|it| format!("{it:02x}")))
+    data_encoding::HEXLOWER.encode(digest(&SHA256, bytes).as_ref())
 }
 
 async fn download(url: &str, network: &Env) -> anyhow::Result<Vec<u8>> {

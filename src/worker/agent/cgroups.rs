@@ -29,6 +29,7 @@ use crate::system::cgroup::budget::{self, Budget};
 use crate::system::cgroup::{Group, Kind, ParentCgroup, group, parent, unit};
 use crate::system::cgroup::{devices::DeviceFilter, group::PROBE};
 use crate::system::machine;
+use drigs_client::proc;
 use drigs_core::model::{AttemptId, Bytes, Isolation, MilliCpus};
 
 /// Creates and removes the cgroups of this worker's attempts.
@@ -320,8 +321,7 @@ fn cgroup_name(data: &Path) -> String {
 
 /// Returns the cgroups below which this process might create its own, in order of preference.
 pub fn candidate_parents() -> Vec<ParentCgroup> {
-    let read = |file: &str| fs::read_to_string(file).unwrap_or_default();
-    parent::find(&read("/proc/self/mountinfo"), &read("/proc/self/cgroup"), &is_delegated)
+    parent::find(&proc::mounts(), &proc::cgroups("self"), &is_delegated)
 }
 
 /// Whether systemd has delegated a cgroup to this process, so that the process may manage the cgroups below it.

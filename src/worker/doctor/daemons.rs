@@ -1,9 +1,8 @@
 //! Finds this machine's running controllers and workers, and reads their settings from `/proc`.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
+
+use drigs_client::proc;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Role {
@@ -27,10 +26,8 @@ impl Daemon {
     pub fn all() -> Vec<Daemon> {
         let network = |proc: &Path| proc.join("ns/net").read_link().ok();
         let own = network(Path::new("/proc/thread-self"));
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let paths = entries.map(|entry| entry.path());
-        let local = paths.filter(|proc| network(proc).is_none_or(|it| Some(it) == own));
-        local.filter_map(Daemon::read).collect()
+        let daemons = proc::pids().filter_map(Daemon::read);
+        daemons.filter(|it| network(&it.proc).is_none_or(|it| Some(it) == own)).collect()
     }
 
     pub fn has_readable_settings(&self) -> bool {
@@ -61,20 +58,12 @@ impl Daemon {
         self.proc.join("cwd").read_link().unwrap_or_default().join(path)
     }
 
-    fn read(proc: PathBuf) -> Option<Daemon> {
+    fn read(pid: i32) -> Option<Daemon> {
         // Unlike `cmdline`, this file can be read while a process hangs in a driver.
-        let status = fs::read_to_string(proc.join("status")).ok()?;
-        let field = |name: &str| {
-            status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next())
-        };
-        field("Name:").filter(|name| name.starts_with("drigs"))?;
-        let strings = |file: &str| -> Option<Vec<String>> {
-            let bytes = fs::read(proc.join(file)).ok()?;
-            Some(String::from_utf8_lossy(&bytes).split_terminator('\0').map(String::from).collect())
-        };
-        let arguments = strings("cmdline")?;
-        let (role, uid) = (role(&arguments)?, field("Uid:")?.parse().ok()?);
-        Some(Daemon { role, uid, arguments, environment: strings("environ"), proc })
+        let uid = proc::status(pid).filter(|it| it.name.starts_with("drigs"))?.ruid;
+        let arguments = proc::strings(pid, "cmdline")?;
+        let (role, environment) = (role(&arguments)?, proc::strings(pid, "environ"));
+        Some(Daemon { role, uid, arguments, environment, proc: format!("/proc/{pid}").into() })
     }
 }
 

@@ -16,13 +16,9 @@ impl Service {
     pub fn find() -> Option<Service> {
         let arguments = ["show", "--value", "--property=MainPID", "drigs-worker.service"];
         let pid = tool_output("systemctl", &arguments).ok()?.trim().parse().ok()?;
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        let ids = |field: &str| -> Vec<u32> {
-            let line = status.lines().find_map(|line| line.strip_prefix(field));
-            line.unwrap_or_default().split_whitespace().filter_map(|id| id.parse().ok()).collect()
-        };
-        let groups = [ids("Gid:"), ids("Groups:")].concat();
-        Some(Service { pid, uid: *ids("Uid:").first()?, groups })
+        let status = drigs_client::proc::status(pid)?;
+        let groups = [vec![status.rgid, status.egid, status.sgid, status.fgid], status.groups];
+        Some(Service { pid, uid: status.ruid, groups: groups.concat() })
     }
 
     /// Returns whether a file's owner, group and permission bits let the worker service write to it.

@@ -5,7 +5,10 @@ use std::{env, fs, path::Path};
 use super::{Check, service::Service, tool_output};
 use crate::agent::{cgroups, driver::docker::Docker};
 use crate::system::logind;
-use drigs_client::api::WorkerView;
+use drigs_client::{
+    api::WorkerView,
+    proc::{self, LimitValue},
+};
 use drigs_core::model::{Bytes, Isolation};
 
 /// Lowest open-file limit that passes without a warning. It is high because PyTorch's data loaders hold one file descriptor for
@@ -128,24 +131,24 @@ fn remove_ipc(service: Option<&Service>) -> Check {
 }
 
 fn limits(service: Option<&Service>) -> Check {
-    let (subject, path) = match service {
-        Some(service) => ("drigs-worker.service", format!("/proc/{}/limits", service.pid)),
-        None => ("this shell", String::from("/proc/self/limits")),
+    let (subject, limits) = match service {
+        Some(service) => ("drigs-worker.service", proc::limits(service.pid)),
+        None => ("this shell", proc::limits("self")),
     };
-    match fs::read_to_string(&path) {
-        Ok(table) => hard_limits(subject, &table, Path::new("/dev/infiniband").exists()),
-        Err(error) => Check::skipped("limits", format!("cannot read {path}: {error}")),
+    match limits.map(|it| [it.max_open_files.hard_limit, it.max_locked_memory.hard_limit]) {
+        Ok(limits) => hard_limits(subject, limits, Path::new("/dev/infiniband").exists()),
+        Err(error) => {
+            Check::skipped("limits", format!("cannot read the limits of {subject}: {error}"))
+        }
     }
 }
 
-/// Checks the open-file and locked-memory limits in the text of `/proc/PID/limits`. Only the hard limits matter, because a worker
-/// raises the soft limits of its jobs.
-fn hard_limits(subject: &str, table: &str, has_infiniband: bool) -> Check {
-    let hard_limit = |name: &str| -> Option<u64> {
-        let row = table.lines().find_map(|line| line.strip_prefix(name))?;
-        row.split_whitespace().nth(1)?.parse().ok()
-    };
-    let (files, locked) = (hard_limit("Max open files"), hard_limit("Max locked memory"));
+/// Checks the limits of open files and of locked memory. Only the hard limits matter, because a worker raises the soft limits of its jobs.
+fn hard_limits(subject: &str, limits: [LimitValue; 2], has_infiniband: bool) -> Check {
+    let [files, locked] = limits.map(|it| match it {
+        LimitValue::Value(value) => Some(value),
+        LimitValue::Unlimited => None,
+    });
     let message = format!(
         "{subject} allows {} open files and {} locked memory",
         files.map_or("unlimited".into(), |count| count.to_string()),
@@ -213,10 +216,8 @@ mod tests {
     #[test]
     fn locked_memory_must_be_unlimited_only_with_infiniband() {
         let fix = |locked: &str, has_infiniband| {
-            let table = format!(
-                "Max open files  1024  524288  files\nMax locked memory  0  {locked}  bytes\n"
-            );
-            hard_limits("this shell", &table, has_infiniband).fix
+            let limits = [LimitValue::Value(524_288), locked.parse().unwrap()];
+            hard_limits("this shell", limits, has_infiniband).fix
         };
         assert_eq!((fix("8388608", false), fix("unlimited", true)), (None, None));
         assert!(fix("8388608", true).unwrap().starts_with("set LimitMEMLOCK=infinity"));

@@ -13,7 +13,6 @@ use crate::data::attempt_dir::Launch;
 use crate::system::{
     cgroup::{Group, Kind},
     clock::BootTime,
-    process::read_kernel_file,
 };
 use drigs_core::model::Millis;
 
@@ -127,7 +126,7 @@ fn source<'a>(cgroups: impl IntoIterator<Item = &'a Path>) -> Option<(Source, u6
 
 impl Source {
     fn count(&self) -> Option<u64> {
-        let text = read_kernel_file(&self.file).ok()?;
+        let text = drigs_client::proc::read_text(&self.file).ok()?;
         text.lines().find_map(|line| line.strip_prefix("oom_kill ")?.trim().parse().ok())
     }
 }

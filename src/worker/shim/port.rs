@@ -5,7 +5,7 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File},
+    fs::File,
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream},
     os::fd::AsFd as _,
@@ -100,7 +100,7 @@ impl Container {
         let id = words.next()?.to_owned();
         // Docker's pid means another process if the daemon runs in another pid namespace than the worker.
         let init = Process::with_pid(words.next()?.parse().ok()?);
-        let init = init.filter(|init| is_in_container(*init, &id))?;
+        let init = init.filter(|init| init.is_in_container(&id))?;
         let has_own_network = matches!(words.next()?, "default" | "bridge" | "none");
         Some(Container { id, init, has_own_network, address: words.find_map(|it| it.parse().ok()) })
     }
@@ -219,7 +219,7 @@ impl Owner {
             }
             Owner::Container(id) => {
                 let all = Stat::read_all().into_iter().map(|stat| stat.process);
-                all.filter(|process| is_in_container(*process, id)).collect()
+                all.filter(|process| process.is_in_container(id)).collect()
             }
             Owner::Network(_) => Vec::new(),
         }
@@ -248,11 +248,6 @@ fn is_other_local(address: &IpAddr) -> bool {
     !address.is_unspecified()
         && !LOOPBACK.contains(address)
         && std::net::UdpSocket::bind((*address, 0)).is_ok()
-}
-
-/// Whether `process` runs in the container `id`. Docker names a container's cgroup after its id.
-fn is_in_container(process: Process, id: &str) -> bool {
-    fs::read_to_string(process.proc_dir().join("cgroup")).is_ok_and(|groups| groups.contains(id))
 }
 
 /// Moves the calling thread into the network namespace of `process`, which needs `CAP_SYS_ADMIN`.

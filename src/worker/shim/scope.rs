@@ -9,6 +9,7 @@ use crate::data::attempt_dir::Launch;
 use crate::system::cgroup::Group;
 use crate::system::env::NONCE;
 use crate::system::process::{self, Process, Stat};
+use drigs_client::proc;
 
 /// What identifies a job's processes: they descend from its shim, or are in its cgroup or its container.
 #[derive(Debug, Serialize, Deserialize)]
@@ -83,7 +84,7 @@ impl Scope {
         // Reading an environment waits for the process's memory lock, so it is done only for the idle init of each container.
         let is_init = |it: &Process| is_namespace_init(*it) && it.has_in_environment(marker);
         let own = namespace(std::process::id().cast_signed());
-        let contained = process::pids().filter_map(|pid| Some((pid, namespace(pid)?)));
+        let contained = proc::pids().filter_map(|pid| Some((pid, namespace(pid)?)));
         let contained: Vec<_> = contained.filter(|(_, it)| Some(it) != own.as_ref()).collect();
         let find = || contained.iter().filter_map(|it| Process::with_pid(it.0)).find(is_init);
         self.init = self.init.or_else(find);
@@ -103,6 +104,5 @@ fn namespace(pid: i32) -> Option<PathBuf> {
 
 /// Whether `process` has pid 1 in its own pid namespace.
 fn is_namespace_init(process: Process) -> bool {
-    let status = process::read_kernel_file(&process.proc_dir().join("status")).unwrap_or_default();
-    status.lines().any(|line| line.starts_with("NSpid:") && line.ends_with("\t1"))
+    proc::status(process.pid).and_then(|it| it.nspid?.pop()) == Some(1)
 }

@@ -1,11 +1,12 @@
 //! The clocks that all of a worker's processes share: time since boot, and wall-clock time.
 
-use std::{fs, io, ops::Add, time::Duration};
+use std::{ops::Add, time::Duration};
 
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
 use crate::system::sys;
+pub use drigs_client::proc::boot_id;
 pub use drigs_client::wall_clock;
 use drigs_core::model::Millis;
 
@@ -46,11 +47,6 @@ impl Add<Millis> for BootTime {
 /// Returns the Unix time of the boot in milliseconds, which changes when the wall clock is set.
 pub fn booted_at() -> i64 {
     wall_clock().0.wrapping_sub(BootTime::now().0).cast_signed()
-}
-
-/// Returns the kernel's boot id. Pids and boot times are comparable only under the same boot id.
-pub fn boot_id() -> io::Result<String> {
-    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
 /// Returns how long to wait, unless a file that is written now gets a later time than the Unix time `changed_at`. A time in whole

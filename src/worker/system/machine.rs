@@ -106,13 +106,7 @@ pub fn cpus() -> u64 {
 
 /// Returns the machine's total memory, or the cgroup memory limit if that is lower.
 pub fn memory() -> anyhow::Result<Bytes> {
-    let text = fs::read_to_string("/proc/meminfo").context("cannot read /proc/meminfo")?;
-    let total = text
-        .lines()
-        .find_map(|line| line.strip_prefix("MemTotal:"))
-        .and_then(|rest| rest.trim().strip_suffix(" kB")?.trim().parse::<u64>().ok())
-        .context("/proc/meminfo has no MemTotal")?;
-    let total = Bytes(total * 1024);
+    let total = Bytes(super::memory::total().context("cannot read MemTotal in /proc/meminfo")?);
     Ok(cgroup_limit().map_or(total, |limit| total.min(limit)))
 }
 

@@ -5,7 +5,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::process::{Process, pids, read_kernel_file};
+use super::process::Process;
+use drigs_client::proc;
 use drigs_core::model::Bytes;
 
 /// A process with less memory than this adds little by sharing it with others.
@@ -15,6 +16,11 @@ const CGROUP_ROOTS: [&str; 2] = ["/sys/fs/cgroup/memory", "/sys/fs/cgroup"];
 /// Returns the `oom_score_adj` with which a job starts. It is far above that of a person's process, and highest without a request.
 pub fn first_score(request: Bytes) -> i16 {
     if request.0 == 0 { 1000 } else { 900 }
+}
+
+/// Returns the machine's memory. `procfs` would reject the `meminfo` of a sandbox that leaves out any field.
+pub fn total() -> Option<u64> {
+    value(&read("/proc/meminfo"), "MemTotal:")
 }
 
 /// Returns how much of `total`, the [machine's memory](super::machine::memory), programs can still get without swapping.
@@ -65,24 +71,24 @@ pub fn of_processes(processes: &[Process]) -> u64 {
     let sizes = processes.iter().filter_map(|it| Some((it, of_process(it.pid)?.1)));
     let (large, small): (Vec<_>, Vec<_>) = sizes.partition(|(_, it)| *it > LARGE_PROCESS);
     let share = |(process, size): &(&Process, u64)| {
-        let text = (large.len() > 1).then(|| read(process.proc_dir().join("smaps_rollup")));
-        text.and_then(|it| sum(&it, ["Pss_Anon:", "Pss_Shmem:"])).unwrap_or(*size)
+        let totals = (large.len() > 1).then(|| proc::memory_totals(process.pid)).flatten();
+        totals.and_then(|it| Some(it.get("Pss_Anon")? + it.get("Pss_Shmem")?)).unwrap_or(*size)
     };
     large.iter().map(share).chain(small.iter().map(|(_, it)| *it)).sum()
 }
 
 /// Returns the uid whose processes use the most, leaving out `ignored`.
 pub fn largest_user(ignored: &[Process]) -> Option<u32> {
-    let mut totals = BTreeMap::<u64, u64>::new();
-    let others = pids().filter(|pid| ignored.iter().all(|it| it.pid != *pid));
+    let mut totals = BTreeMap::<u32, u64>::new();
+    let others = proc::pids().filter(|pid| ignored.iter().all(|it| it.pid != *pid));
     others.filter_map(of_process).for_each(|(uid, size)| *totals.entry(uid).or_default() += size);
-    totals.into_iter().max_by_key(|(_, it)| *it)?.0.try_into().ok()
+    Some(totals.into_iter().max_by_key(|(_, it)| *it)?.0)
 }
 
 /// Returns a process's uid and use.
-fn of_process(pid: i32) -> Option<(u64, u64)> {
-    let status = read(format!("/proc/{pid}/status"));
-    value(&status, "Uid:").zip(sum(&status, ["RssAnon:", "RssShmem:"]))
+fn of_process(pid: i32) -> Option<(u32, u64)> {
+    let status = proc::status(pid)?;
+    Some((status.ruid, (status.rssanon? + status.rssshmem?) * 1024))
 }
 
 /// The kernel's estimate leaves out the cache of ZFS, which shrinks on demand too.
@@ -92,7 +98,7 @@ fn reclaimable(machine: &str, zfs: &str) -> Option<u64> {
 }
 
 fn read(path: impl AsRef<Path>) -> String {
-    read_kernel_file(path.as_ref()).unwrap_or_default()
+    proc::read_text(path.as_ref()).unwrap_or_default()
 }
 
 fn sum(text: &str, keys: [&str; 2]) -> Option<u64> {

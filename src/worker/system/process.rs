@@ -2,8 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    fs::{self, File},
-    io::{self, Read},
+    fs, io,
     path::{Path, PathBuf},
 };
 
@@ -12,6 +11,8 @@ use rustix::{
     process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal},
 };
 use serde::{Deserialize, Serialize};
+
+use drigs_client::proc::{self, Status};
 
 /// The name that `ps` shows for an attempt's shim.
 pub const SHIM_NAME: &std::ffi::CStr = c"drigs-shim";
@@ -58,7 +59,7 @@ impl Process {
 
     /// Whether the process has exited or released its memory, which it does before its files are closed. One that is hidden has not.
     pub(crate) fn is_exiting(self) -> bool {
-        match read_kernel_file(&self.proc_dir().join("statm")) {
+        match proc::read_text(&self.proc_dir().join("statm")) {
             Ok(sizes) => sizes.starts_with("0 "),
             Err(_) => Pid::from_raw(self.pid)
                 .is_some_and(|it| rustix::process::test_kill_process(it) == Err(Errno::SRCH)),
@@ -103,32 +104,31 @@ impl Process {
 
     /// Whether the process handles or blocks `signal`. Most signals terminate a process that does neither.
     pub fn listens_to(self, signal: Signal) -> bool {
-        self.has_in_masks(signal, &["SigCgt:", "SigBlk:"])
+        self.has_in_mask(signal, |it| it.sigcgt | it.sigblk)
     }
 
     /// Whether the process has a handler for `signal`. Also works for a zombie.
     pub fn catches(self, signal: Signal) -> bool {
-        self.has_in_masks(signal, &["SigCgt:"])
+        self.has_in_mask(signal, |it| it.sigcgt)
     }
 
     /// Whether the process ignores `signal`.
     pub(crate) fn ignores(self, signal: Signal) -> bool {
-        self.has_in_masks(signal, &["SigIgn:"])
+        self.has_in_mask(signal, |it| it.sigign)
     }
 
     /// Whether `signal` has been sent to the process, but not yet delivered.
     pub(crate) fn has_pending(self, signal: Signal) -> bool {
-        self.has_in_masks(signal, &["ShdPnd:", "SigPnd:"])
+        self.has_in_mask(signal, |it| it.shdpnd | it.sigpnd)
     }
 
-    fn has_in_masks(self, signal: Signal, masks: &[&str]) -> bool {
-        let status = read_kernel_file(&self.proc_dir().join("status")).unwrap_or_default();
-        let is_set = |kind: &str| {
-            let mask = status.lines().find_map(|line| line.strip_prefix(kind)).map(str::trim);
-            let mask = mask.and_then(|mask| u64::from_str_radix(mask, 16).ok());
-            mask.is_some_and(|mask| (mask >> (signal.as_raw() - 1)) & 1 == 1)
-        };
-        masks.iter().copied().any(is_set)
+    fn has_in_mask(self, signal: Signal, mask: fn(Status) -> u64) -> bool {
+        proc::status(self.pid).is_some_and(|it| proc::has_signal(mask(it), signal.as_raw()))
+    }
+
+    /// Whether the process runs in the container `id`. Docker names a container's cgroup after its id.
+    pub(crate) fn is_in_container(self, id: &str) -> bool {
+        proc::cgroups(self.pid).iter().any(|it| it.pathname.contains(id))
     }
 
     /// Returns `/proc/<pid>`, which describes a different process if the pid has been reused.
@@ -138,12 +138,12 @@ impl Process {
 
     /// Returns the ids of the process's threads.
     pub(crate) fn threads(self) -> Vec<i32> {
-        numbered_entries(&self.proc_dir().join("task")).collect()
+        proc::threads(self.pid).collect()
     }
 
     /// Reads the state of one of the process's threads.
     pub(crate) fn thread(self, thread: i32) -> Option<Stat> {
-        Stat::read_file(&format!("/proc/{}/task/{thread}/stat", self.pid), thread)
+        proc::thread_stat(self.pid, thread).map(Stat::select)
     }
 
     /// Whether the process started with `entry` (`NAME=value`) in its environment. Returns `false` if access is denied.
@@ -155,45 +155,23 @@ impl Process {
 
 impl Stat {
     pub fn read(pid: i32) -> Option<Stat> {
-        Stat::read_file(&format!("/proc/{pid}/stat"), pid)
+        proc::stat(pid).map(Stat::select)
     }
 
-    fn read_file(path: &str, pid: i32) -> Option<Stat> {
-        // Use a single read, because the kernel regenerates the text each time. The buffer is much larger than the text.
-        let mut text = [0; 1024];
-        let length = File::open(path).ok()?.read(&mut text).ok()?;
-        let text = &text[..length];
-        // The command name is in parentheses, and may contain parentheses or invalid UTF-8.
-        let after_name = text.iter().rposition(|byte| *byte == b')')? + 2;
-        let text = std::str::from_utf8(text.get(after_name..)?).ok()?;
-        let mut fields = text.split(' ');
-        let state = fields.next()?;
-        let parent = fields.next()?.parse().ok()?;
-        let group = fields.next()?.parse().ok()?;
-        let start = fields.nth(16)?.parse().ok()?;
-        Some(Stat {
-            process: Process { pid, start },
-            parent,
-            group,
-            stopped: state == "T",
-            zombie: matches!(state, "Z" | "X" | "x"),
-        })
+    fn select(stat: proc::Stat) -> Stat {
+        Stat {
+            process: Process { pid: stat.pid, start: stat.starttime },
+            parent: stat.ppid,
+            group: stat.pgrp,
+            stopped: stat.state == 'T',
+            zombie: matches!(stat.state, 'Z' | 'X' | 'x'),
+        }
     }
 
     /// Reads all visible processes. The snapshot is not atomic.
     pub fn read_all() -> Vec<Stat> {
-        pids().filter_map(Stat::read).collect()
+        proc::pids().filter_map(Stat::read).collect()
     }
-}
-
-/// Returns the ids of all visible processes.
-pub(crate) fn pids() -> impl Iterator<Item = i32> {
-    numbered_entries(Path::new("/proc"))
-}
-
-fn numbered_entries(dir: &Path) -> impl Iterator<Item = i32> + use<> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
 /// Returns the descendants of the process `root`, parents first, including zombies. Where the kernel lists each thread's children,
@@ -213,19 +191,10 @@ pub(crate) fn subtree(root: i32) -> Vec<Stat> {
 }
 
 fn listed_children(pid: i32) -> Vec<Stat> {
-    let tasks = PathBuf::from(format!("/proc/{pid}/task"));
-    let list = |thread: i32| read_kernel_file(&tasks.join(format!("{thread}/children"))).ok();
-    let lists: String = numbered_entries(&tasks).filter_map(list).collect();
+    let list =
+        |thread| proc::read_text(format!("/proc/{pid}/task/{thread}/children").as_ref()).ok();
+    let lists: String = proc::threads(pid).filter_map(list).collect();
     lists.split_whitespace().filter_map(|pid| Stat::read(pid.parse().ok()?)).collect()
-}
-
-/// Reads a small text file of `/proc` or `/sys`. Such files report no size, so `fs::read_to_string` would need up to ten reads.
-pub(crate) fn read_kernel_file(path: &Path) -> io::Result<String> {
-    let mut text = Vec::with_capacity(8 << 10);
-    // `take` avoids the system calls with which a `File` determines its size.
-    File::open(path)?.take(u64::MAX).read_to_end(&mut text)?;
-    // The kernel cuts a process's name after 15 bytes, even within a character.
-    Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
 /// Returns the live descendants of the given processes, excluding those processes themselves.

@@ -1,7 +1,6 @@
 //! Finds out whether a firewall keeps this machine's ranks from those of another machine.
 
 use std::{
-    fs,
     io::{self, ErrorKind},
     net::{IpAddr, SocketAddr},
     os::fd::AsFd as _,
@@ -21,8 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// by the machine itself shows that the packet has arrived.
 pub async fn obstacle(peer: IpAddr) -> Option<String> {
     // The kernel gives listeners the ports at an odd distance from the first, so this one disturbs none.
-    let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").ok()?;
-    let address = SocketAddr::new(peer, range.split_whitespace().next()?.parse().ok()?);
+    let address = SocketAddr::new(peer, drigs_client::proc::first_ephemeral_port()?);
     // An error of this machine says nothing about the other.
     call(address).await.ok().flatten().map(|cause| format!("{address}: {cause}"))
 }

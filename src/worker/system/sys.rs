@@ -365,9 +365,7 @@ pub fn peer_credentials(stream: &UnixStream) -> io::Result<libc::ucred> {
 
 /// Returns the number of clock ticks per second, the unit of process start times.
 pub fn ticks_per_second() -> u64 {
-    // SAFETY: sysconf only reads a number.
-    let ticks = unsafe { libc::sysconf(libc::_SC_CLK_TCK) };
-    u64::try_from(ticks).ok().filter(|ticks| *ticks > 0).unwrap_or(100)
+    rustix::param::clock_ticks_per_second()
 }
 
 /// Blocks all signals, so that [`wait_signal`] can receive them synchronously.

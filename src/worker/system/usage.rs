@@ -1,10 +1,9 @@
 //! Reads the CPU time and memory of a job's processes from `/proc`.
 
-use std::fs;
-
 use super::docker::Contained;
 use super::process::{Process, Stat, descendants};
 use super::sys;
+use drigs_client::proc;
 use drigs_core::model::{Bytes, Millis};
 
 /// The CPU and memory usage of a job's processes at one moment.
@@ -30,8 +29,8 @@ pub fn measure(all: &[Stat], root: Process, includes_root: bool) -> Option<Proce
     processes.extend(includes_root.then_some(root));
 
     let resident = |process: &Process| {
-        let status = read(*process, "status")?;
-        Some((*process, size(&status, "VmRSS:")?, size(&status, "VmHWM:")?))
+        let status = proc::status(process.pid)?;
+        Some((*process, status.vmrss? * 1024, status.vmhwm? * 1024))
     };
     let sizes: Vec<_> = processes.iter().filter_map(resident).collect();
     let largest = sizes.iter().map(|(_, resident, _)| *resident).max()?;
@@ -39,7 +38,9 @@ pub fn measure(all: &[Stat], root: Process, includes_root: bool) -> Option<Proce
     // The proportional set size is slow to read, so it is used only if shared pages could distort the sum by more than 3%.
     if memory - largest > largest / 32 {
         let proportional = |(process, resident, _): &(Process, u64, u64)| {
-            read(*process, "smaps_rollup").and_then(|it| size(&it, "Pss:")).unwrap_or(*resident)
+            proc::memory_totals(process.pid)
+                .and_then(|mut it| it.remove("Pss"))
+                .unwrap_or(*resident)
         };
         let alive = sizes.iter().filter(|(process, ..)| process.is_alive());
         memory = alive.map(proportional).sum::<u64>().max(largest);
@@ -57,24 +58,11 @@ pub fn container_root(container: &Contained) -> Option<Process> {
     let (pid, id) = state.split_once(' ')?;
     let process = Process::with_pid(pid.parse().ok()?)?;
     // If Docker runs in another pid namespace, the pid names an unrelated process.
-    read(process, "cgroup")?.contains(id).then_some(process)
+    process.is_in_container(id).then_some(process)
 }
 
-/// Returns the CPU time of a process and that of its reaped descendants, in clock ticks: fields 14 to 17 of `/proc/<pid>/stat`.
+/// Returns the CPU time of a process and that of its reaped descendants, in clock ticks.
 fn cpu_ticks(process: Process) -> Option<(u64, u64)> {
-    let stat = read(process, "stat")?;
-    let mut fields = stat.rsplit_once(") ")?.1.split(' ').skip(11);
-    let mut next = || fields.next()?.parse::<u64>().ok();
-    Some((next()? + next()?, next()? + next()?))
-}
-
-fn read(process: Process, file: &str) -> Option<String> {
-    // A process name need not be UTF-8.
-    Some(String::from_utf8_lossy(&fs::read(process.proc_dir().join(file)).ok()?).into_owned())
-}
-
-/// Parses the line of `text` that starts with `key`, such as `VmRSS: 2048 kB`, and returns its size in bytes.
-fn size(text: &str, key: &str) -> Option<u64> {
-    let value = text.lines().find_map(|line| line.strip_prefix(key))?;
-    Some(value.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
+    let stat = proc::stat(process.pid)?;
+    Some((stat.utime + stat.stime, u64::try_from(stat.cutime + stat.cstime).ok()?))
 }

@@ -111,8 +111,7 @@ fn shell() -> Variables {
 
 /// Reads the umask from `/proc`, because `umask(2)` cannot read it without changing it for all threads.
 fn umask() -> Option<String> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
-    Some(status.lines().find_map(|line| line.strip_prefix("Umask:"))?.trim().to_owned())
+    Some(format!("{:04o}", drigs_client::proc::status("self")?.umask?))
 }
 
 /// Returns the path that a submitted script sees as `$0`. It is the path as typed, except that an executable `job.sh` becomes

@@ -3,8 +3,13 @@
 use std::{
     fs::File,
     io::{self, BufRead as _, BufReader},
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     path::Path,
+};
+
+use procfs_core::{
+    ExplicitSystemInfo, FromReadSI as _,
+    net::{TcpNetEntries, TcpState},
 };
 
 /// A TCP socket. IPv4-mapped addresses appear as IPv4.
@@ -18,7 +23,13 @@ pub struct Socket {
     pub inode: u64,
 }
 
-const LISTEN_STATE: &str = "0A";
+/// The parser needs only the byte order.
+const SYSTEM: ExplicitSystemInfo = ExplicitSystemInfo {
+    boot_time_secs: 0,
+    ticks_per_second: 0,
+    page_size: 0,
+    is_little_endian: cfg!(target_endian = "little"),
+};
 
 /// Returns the sockets with the local port `port`, in the network namespace of the process whose `/proc` directory is `process`.
 ///
@@ -43,28 +54,14 @@ pub fn on_port(process: &Path, port: u16) -> io::Result<Vec<Socket>> {
 }
 
 fn parse_line(line: &str) -> Option<Socket> {
-    let fields: Vec<&str> = line.split_whitespace().collect();
-    let [_, local, remote, state, _, _, _, uid, _, inode, ..] = fields[..] else { return None };
+    // The parser skips a header.
+    let entry = TcpNetEntries::from_read(format!("\n{line}").as_bytes(), &SYSTEM).ok()?.0.pop()?;
+    let canonical = |it: SocketAddr| SocketAddr::new(it.ip().to_canonical(), it.port());
     Some(Socket {
-        local: parse_address(local)?,
-        remote: parse_address(remote)?,
-        is_listening: state == LISTEN_STATE,
-        uid: uid.parse().ok()?,
-        inode: inode.parse().ok()?,
+        local: canonical(entry.local_address),
+        remote: canonical(entry.remote_address),
+        is_listening: entry.state == TcpState::Listen,
+        uid: entry.uid,
+        inode: entry.inode,
     })
-}
-
-/// Parses a socket address from `/proc/net/tcp`, such as `0100007F:1F40` for 127.0.0.1:8000. The IP address is written as
-/// hexadecimal 32-bit words in host byte order.
-fn parse_address(text: &str) -> Option<SocketAddr> {
-    let (words, port) = text.split_once(':')?;
-    let mut octets = Vec::new();
-    for start in (0..words.len()).step_by(8) {
-        octets.extend(u32::from_str_radix(words.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
-    }
-    let address = match <[u8; 4]>::try_from(octets) {
-        Ok(octets) => IpAddr::from(octets),
-        Err(octets) => IpAddr::from(<[u8; 16]>::try_from(octets).ok()?),
-    };
-    Some(SocketAddr::new(address.to_canonical(), u16::from_str_radix(port, 16).ok()?))
 }

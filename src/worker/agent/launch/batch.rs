@@ -51,7 +51,7 @@ impl StepPreparer {
         StepPreparer {
             is_program_public: program.as_deref().is_some_and(is_public),
             is_data_dir_reachable: data.root().parent().is_none_or(is_public),
-            libraries: shared_libraries(&fs::read_to_string("/proc/self/maps").unwrap_or_default()),
+            libraries: shared_libraries(),
             program,
             data,
             connector,
@@ -242,9 +242,9 @@ fn is_public(path: &Path) -> bool {
     path.ancestors().all(|path| mode(path) & 0o011 == 0o011)
 }
 
-/// Returns the shared libraries in `maps`, the text of `/proc/PID/maps`.
-fn shared_libraries(maps: &str) -> BTreeSet<PathBuf> {
-    let paths = maps.lines().filter_map(|line| Some(PathBuf::from(&line[line.find('/')?..])));
+/// Returns the shared libraries of this process.
+fn shared_libraries() -> BTreeSet<PathBuf> {
+    let paths = drigs_client::proc::mapped_files();
     paths.filter(|path| file_name(path).contains(".so.") && path.exists()).into_set()
 }
 

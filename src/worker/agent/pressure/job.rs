@@ -5,8 +5,9 @@ use std::{fs, os::unix::fs::MetadataExt as _, path::PathBuf, time::Duration};
 use nix::unistd::User;
 
 use crate::data::attempt_dir::{DataDir, Launch};
-use crate::system::process::{Process, read_kernel_file, subtree};
+use crate::system::process::{Process, subtree};
 use crate::system::usage::container_root;
+use drigs_client::proc;
 use drigs_core::model::AttemptId;
 
 /// An attempt that has started, and is not archived yet.
@@ -54,14 +55,11 @@ impl Job {
 
     /// Returns the bytes that the attempt has written anywhere. The kernel adds those of an ended process to its parent's.
     pub fn wrote(&self) -> u64 {
-        let of_process = |process: Process| {
-            let text = read_kernel_file(&process.proc_dir().join("io")).ok()?;
-            // The first has all calls of `write`, and the second also the writes to mapped files.
-            let value =
-                |name| text.lines().find_map(|it| it.strip_prefix(name)?.parse::<u64>().ok());
-            value("wchar: ").max(value("write_bytes: "))
-        };
-        self.writers().filter_map(of_process).sum()
+        // The first has all calls of `write`, and the second also the writes to mapped files.
+        self.writers()
+            .filter_map(|it| proc::io(it.pid))
+            .map(|it| it.wchar.max(it.write_bytes))
+            .sum()
     }
 
     /// Returns the links in `/proc` to what is open for writing, also to deleted files.

@@ -88,20 +88,14 @@ fn list(dir: PathBuf) -> impl Iterator<Item = PathBuf> {
 
 impl Mounts {
     pub fn read() -> Mounts {
-        let parse = |line: &str| {
-            let [source, path, kind, options, ..] = line.split(' ').collect::<Vec<_>>()[..] else {
-                return None;
-            };
-            let is_local =
-                source.starts_with("/dev/") || ["tmpfs", "overlay", "zfs"].contains(&kind);
-            Some((PathBuf::from(path.replace("\\040", " ")), is_local && options.starts_with("rw")))
-        };
-        Mounts(
-            String::from_utf8_lossy(&fs::read("/proc/self/mounts").unwrap_or_default())
-                .lines()
-                .filter_map(parse)
-                .collect(),
-        )
+        let mounts = drigs_client::proc::mounts().into_iter().map(|it| {
+            let is_local = it.mount_source.is_some_and(|it| it.starts_with("/dev/"))
+                || ["tmpfs", "overlay", "zfs"].contains(&&*it.fs_type);
+            let is_writable =
+                [it.mount_options, it.super_options].iter().all(|it| it.contains_key("rw"));
+            (it.mount_point, is_local && is_writable)
+        });
+        Mounts(mounts.collect())
     }
 
     /// Returns `path` without links, if it exists on a local file system.

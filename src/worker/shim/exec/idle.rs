@@ -6,7 +6,7 @@ use rustix::process::{Signal, getppid};
 
 use crate::data::attempt_dir::Launch;
 use crate::shim::scope::Scope;
-use crate::system::process::{self, Process, Stat, read_kernel_file};
+use crate::system::process::{self, Process, Stat};
 use crate::system::sys;
 use drigs_core::model::Sort as _;
 
@@ -92,10 +92,8 @@ fn is_foreground_program((stat, activity): &(Stat, Activity)) -> bool {
 
 impl Activity {
     fn read(process: Process) -> Option<Activity> {
-        let text = read_kernel_file(&process.proc_dir().join("stat")).ok()?;
-        // The first of these is field 3 in proc_pid_stat(5).
-        let fields: Vec<&str> = text.rsplit_once(") ")?.1.split(' ').collect();
-        let times = fields.get(11..15)?.iter().map(|ticks| ticks.parse::<u64>().ok());
-        Some(Activity { foreground: fields[5].parse().ok()?, cpu_ticks: times.sum::<Option<_>>()? })
+        let stat = drigs_client::proc::stat(process.pid)?;
+        let cpu_ticks = (stat.utime + stat.stime).checked_add_signed(stat.cutime + stat.cstime)?;
+        Some(Activity { foreground: stat.tpgid, cpu_ticks })
     }
 }

@@ -16,7 +16,7 @@ use std::{
 use super::search::{Inode, inode, is_event_file};
 use crate::system::{
     clock::{CLOCK_TICK, booted_at, wall_clock},
-    process::{self, Process, Stat},
+    process::{Process, Stat},
     sys::ticks_per_second,
 };
 
@@ -77,7 +77,7 @@ impl Writers {
     /// Records what the user's processes outside the task of `shim` have open. Does nothing for a container, whose processes are not
     /// below the shim.
     pub fn sample_others(&mut self, shim: i32) {
-        for pid in process::pids().filter(|_| self.host.is_some()) {
+        for pid in drigs_client::proc::pids().filter(|_| self.host.is_some()) {
             let files = written_by(Path::new(&format!("/proc/{pid}")));
             let ancestors = iter::successors(Some(pid), |it| Some(Stat::read(*it)?.parent));
             // The chain of a process that has just exited reaches neither.

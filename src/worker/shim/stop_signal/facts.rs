@@ -15,7 +15,8 @@ use rustix::{
     thread::{Gid, Uid, set_thread_res_gid, set_thread_res_uid},
 };
 
-use crate::system::process::{Process, Stat, read_kernel_file};
+use crate::system::process::{Process, Stat};
+use drigs_client::proc;
 
 /// `PF_FORKNOEXEC` of `linux/sched.h`.
 const FORKED_WITHOUT_EXEC: u32 = 0x40;
@@ -32,11 +33,20 @@ pub enum Awaited {
     Unknown,
 }
 
-/// Returns the numbers after `name` in `/proc/<pid>/<file>`. Fields such as `NSpid:` have one for each namespace, outermost first.
-pub fn numbers(pid: i32, file: &str, name: &str) -> Vec<i32> {
-    let text = read(pid, file);
-    let line = text.lines().find_map(|it| it.strip_prefix(name)).unwrap_or_default();
-    line.split_whitespace().filter_map(|it| it.parse().ok()).collect()
+/// Returns the process's id in each of its pid namespaces, outermost first.
+pub fn pids(pid: i32) -> Vec<i32> {
+    proc::status(pid).and_then(|it| it.nspid).unwrap_or_default()
+}
+
+/// Like [`pids`], for its process group.
+pub fn groups(pid: i32) -> Vec<i32> {
+    proc::status(pid).and_then(|it| it.nspgid).unwrap_or_default()
+}
+
+/// Returns the process to which a pidfd of `pid` refers.
+pub fn pidfd_target(pid: i32, descriptor: i32) -> Option<i32> {
+    let info = read(pid, &format!("fdinfo/{descriptor}"));
+    info.lines().find_map(|it| it.strip_prefix("Pid:")?.trim().parse().ok())
 }
 
 pub fn describe(process: Process) -> String {
@@ -45,14 +55,12 @@ pub fn describe(process: Process) -> String {
 
 /// Whether the main thread does not block `signal`.
 pub fn accepts(process: Process, signal: i32) -> bool {
-    let status = read(process.pid, "status");
-    let mask =
-        status.lines().find_map(|it| u64::from_str_radix(it.strip_prefix("SigBlk:\t")?, 16).ok());
-    mask.is_some_and(|it| (it >> (signal - 1)) & 1 == 0) && process.is_alive()
+    proc::status(process.pid).is_some_and(|it| !proc::has_signal(it.sigblk, signal))
+        && process.is_alive()
 }
 
 pub fn is_traced(process: Process) -> bool {
-    numbers(process.pid, "status", "TracerPid:").iter().any(|it| *it != 0)
+    proc::status(process.pid).is_some_and(|it| it.tracerpid != 0)
 }
 
 /// Whether the process catches `signal`, or blocks it to wait for it. A shell blocks all signals while it starts a command, even those
@@ -63,9 +71,7 @@ pub fn handles(process: Process, signal: Signal) -> bool {
 }
 
 pub fn is_fork(process: Process) -> bool {
-    let stat = read(process.pid, "stat");
-    let flags = stat.rsplit_once(") ").and_then(|it| it.1.split(' ').nth(6)?.parse::<u32>().ok());
-    flags.is_some_and(|it| it & FORKED_WITHOUT_EXEC != 0)
+    proc::stat(process.pid).is_some_and(|it| it.flags & FORKED_WITHOUT_EXEC != 0)
 }
 
 /// The kernel sends SIGHUP to a process group with a suspended member when it loses its last parent in the same session.
@@ -82,7 +88,7 @@ pub fn can_suspend_alone(stat: &Stat, reaper: i32) -> bool {
 
 /// Returns `None` if the main thread is not waiting for a child.
 pub fn awaited(process: Process) -> Option<Awaited> {
-    let read = |name| read_kernel_file(&process.proc_dir().join(name));
+    let read = |name| proc::read_text(&process.proc_dir().join(name));
     if let Ok(text) = inspect(process, || read("syscall")) {
         return awaited_in_call(&text);
     }
@@ -93,7 +99,7 @@ pub fn awaited(process: Process) -> Option<Awaited> {
     match function {
         Ok(name) => (name.starts_with("do_wait") || name.contains("sigsuspend"))
             .then_some(Awaited::AnyChild),
-        Err(_) => read("status").ok()?.contains("\nState:\tS").then_some(Awaited::Unknown),
+        Err(_) => (proc::stat(process.pid)?.state == 'S').then_some(Awaited::Unknown),
     }
 }
 
@@ -162,8 +168,9 @@ fn inspect<T>(process: Process, read: impl Fn() -> io::Result<T>) -> io::Result<
         Err(error) if error.kind() == ErrorKind::PermissionDenied && geteuid().is_root() => error,
         result => return result,
     };
-    let id = |name| numbers(process.pid, "status", name).get(1).map(|it| it.cast_unsigned());
-    let Some((uid, gid)) = id("Uid:").zip(id("Gid:")) else { return Err(denied) };
+    let Some(proc::Status { euid: uid, egid: gid, .. }) = proc::status(process.pid) else {
+        return Err(denied);
+    };
     let (own_gid, dumpable) = (getegid(), dumpable_behavior()?);
     let changed = set_thread_res_gid(None, Gid::from_raw(gid), None)
         .and_then(|()| set_thread_res_uid(None, Uid::from_raw(uid), None));
@@ -177,9 +184,9 @@ fn inspect<T>(process: Process, read: impl Fn() -> io::Result<T>) -> io::Result<
 }
 
 fn session(pid: i32) -> Option<i32> {
-    numbers(pid, "status", "NSsid:").first().copied()
+    proc::status(pid)?.nssid?.first().copied()
 }
 
 fn read(pid: i32, file: &str) -> String {
-    read_kernel_file(format!("/proc/{pid}/{file}").as_ref()).unwrap_or_default()
+    proc::read_text(format!("/proc/{pid}/{file}").as_ref()).unwrap_or_default()
 }

@@ -1,6 +1,6 @@
 //! Recognizes the ranks that a job's first rank has started.
 
-use std::{fs, path::Path};
+use std::path::Path;
 
 use super::facts;
 use crate::system::process::{Process, Stat};
@@ -22,8 +22,7 @@ pub fn is_peer_of(process: Process, first: Process) -> bool {
 }
 
 fn arguments(process: Process) -> Vec<String> {
-    let bytes = fs::read(process.proc_dir().join("cmdline")).unwrap_or_default();
-    Vec::from_iter(String::from_utf8_lossy(&bytes).split_terminator('\0').map(str::to_owned))
+    drigs_client::proc::strings(process.pid, "cmdline").unwrap_or_default()
 }
 
 /// Whether the arguments that follow the program in `copy` are those in `original`. Lightning adds some for Hydra.

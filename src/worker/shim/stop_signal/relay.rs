@@ -174,7 +174,7 @@ impl Relay {
 
     fn handle(&mut self, thread: Thread, event: Event) {
         let owner = *self.threads.entry(thread).or_insert_with(|| {
-            let pid = facts::numbers(thread.0, "status", "Tgid:").pop()?;
+            let pid = drigs_client::proc::status(thread.0)?.tgid;
             self.members.iter().position(|it| it.process.pid == pid)
         });
         let Some(index) = owner else { return thread.resume(event, false) };
@@ -235,15 +235,15 @@ impl Relay {
 
     /// Returns the processes that the first argument of `kill` or `pidfd_send_signal` means.
     fn targets(&self, Thread(sender): Thread, call: i64, target: i32) -> Vec<usize> {
-        let groups = facts::numbers(sender, "status", "NSpgid:");
+        let groups = facts::groups(sender);
         let namespace = groups.len().saturating_sub(1);
-        let (field, namespace, id) = match (call, target) {
-            (libc::SYS_kill, 1..) => ("NSpid:", namespace, Some(target)),
-            (libc::SYS_kill, 0) => ("NSpgid:", 0, groups.first().copied()),
-            (libc::SYS_kill, _) => ("NSpgid:", namespace, target.checked_neg()),
-            _ => ("NSpid:", 0, facts::numbers(sender, &format!("fdinfo/{target}"), "Pid:").pop()),
+        let (read_ids, namespace, id): (fn(i32) -> Vec<i32>, _, _) = match (call, target) {
+            (libc::SYS_kill, 1..) => (facts::pids, namespace, Some(target)),
+            (libc::SYS_kill, 0) => (facts::groups, 0, groups.first().copied()),
+            (libc::SYS_kill, _) => (facts::groups, namespace, target.checked_neg()),
+            _ => (facts::pids, 0, facts::pidfd_target(sender, target)),
         };
-        let ids = |it: usize| facts::numbers(self.members[it].process.pid, "status", field);
+        let ids = |it: usize| read_ids(self.members[it].process.pid);
         self.plan
             .live()
             .filter(|it| id.is_some() && ids(*it).get(namespace) == id.as_ref())
@@ -373,9 +373,7 @@ impl Relay {
             // POSIX shells start their background commands with SIGQUIT ignored.
             let delays_trap = since.elapsed() >= FOREGROUND_TIME && !process.ignores(Signal::QUIT);
             let is_due = match awaited {
-                Awaited::Child(pid) => {
-                    has_program && facts::numbers(process.pid, "status", "NSpid:").contains(&pid)
-                }
+                Awaited::Child(pid) => has_program && facts::pids(process.pid).contains(&pid),
                 Awaited::AnyChild => has_program || self.plan.handles(child) || delays_trap,
                 Awaited::Unknown => has_program,
             };

@@ -9,6 +9,7 @@ use super::{
     Group, Kind,
     group::{MEMORY_AND_SWAP_LIMIT, PROBE, SWAP_MAX},
 };
+use drigs_client::proc::{MountInfo, ProcessCGroup};
 use drigs_core::model::{Bytes, Collect as _, MilliCpus, Sort as _};
 
 /// A cgroup below which child cgroups can be created, and the controllers that it offers.
@@ -104,11 +105,13 @@ impl ParentCgroup {
     }
 }
 
-/// Returns all candidate parent cgroups, best first. `mounts` and `own` are the contents of `/proc/self/mountinfo` and
-/// `/proc/self/cgroup`.
-pub fn find(mounts: &str, own: &str, is_delegated: &dyn Fn(&Path) -> bool) -> Vec<ParentCgroup> {
-    let hierarchies: Vec<Hierarchy> =
-        mounts.lines().filter_map(|mount| Hierarchy::read(mount, own)).collect();
+/// Returns all candidate parent cgroups, best first. `own` are the cgroups of this process.
+pub fn find(
+    mounts: &[MountInfo],
+    own: &[ProcessCGroup],
+    is_delegated: &dyn Fn(&Path) -> bool,
+) -> Vec<ParentCgroup> {
+    let hierarchies = Vec::from_iter(mounts.iter().filter_map(|mount| Hierarchy::read(mount, own)));
     let (unified, v1): (Vec<_>, Vec<_>) =
         hierarchies.iter().partition(|it| it.controllers.is_empty());
     let unified = unified.into_iter().flat_map(|it| it.unified(is_delegated));
@@ -134,32 +137,20 @@ pub fn find(mounts: &str, own: &str, is_delegated: &dyn Fn(&Path) -> bool) -> Ve
 }
 
 impl Hierarchy {
-    /// Parses one line of `/proc/self/mountinfo` as a cgroup hierarchy. `own` is the text of `/proc/self/cgroup`, which locates
-    /// this process in the hierarchy. See `proc_pid_mountinfo(5)` and `cgroups(7)`.
-    fn read(mount: &str, own: &str) -> Option<Hierarchy> {
-        let (before, after) = mount.split_once(" - ")?;
-        let mut before = before.split(' ').skip(3);
-        let (root, mount_point) = (before.next()?, PathBuf::from(before.next()?));
-        let after: Vec<&str> = after.split(' ').collect();
-        let controllers: Vec<String> = match after[..] {
-            ["cgroup2", ..] => Vec::new(),
-            ["cgroup", _, options] => {
-                let flags = ["rw", "ro", "xattr", "clone_children"];
-                let options = options.split(',').filter(|option| !flags.contains(option));
-                options.map(str::to_owned).collect()
-            }
-            _ => return None,
+    /// Returns the hierarchy of a cgroup mount, in which one of `own` locates this process. See `cgroups(7)`.
+    fn read(mount: &MountInfo, own: &[ProcessCGroup]) -> Option<Hierarchy> {
+        let is_option = |controller: &String| {
+            let (name, value) = controller.split_once('=').unzip();
+            let option = mount.super_options.get(name.unwrap_or(controller));
+            option.is_some_and(|it| it.as_deref() == value)
         };
-        let path = own.lines().find_map(|line| {
-            let (names, path) = line.split_once(':')?.1.split_once(':')?;
-            let mut names = names.split(',').filter(|name| !name.is_empty()).peekable();
-            let matches = match names.peek() {
-                None => controllers.is_empty(),
-                Some(_) => names.any(|name| controllers.iter().any(|it| it == name)),
-            };
-            matches.then_some(path)
+        let group = own.iter().find(|it| match &*mount.fs_type {
+            "cgroup2" => it.controllers.is_empty(),
+            "cgroup" => it.controllers.iter().any(is_option),
+            _ => false,
         })?;
-        let below = Path::new(path).strip_prefix(root).ok()?;
+        let (controllers, mount_point) = (group.controllers.clone(), mount.mount_point.clone());
+        let below = Path::new(&group.pathname).strip_prefix(&mount.root).ok()?;
         let own =
             if below == Path::new("") { mount_point.clone() } else { mount_point.join(below) };
         Some(Hierarchy { controllers, mount_point, own })
@@ -242,7 +233,13 @@ mod tests {
             mounts.replace('@', root.path().to_str().unwrap()).replace("\n             ", "\n");
         let is_delegated = |group: &Path| delegated.iter().any(|it| group == root.path().join(it));
         let mut text = String::new();
-        for parent in find(&mounts, own, &is_delegated) {
+        let own = own.lines().map(|line| {
+            let [_, names, path] = Vec::from_iter(line.split(':'))[..] else { panic!("{line}") };
+            let controllers = names.split_terminator(',').map(String::from).collect();
+            ProcessCGroup { hierarchy: 0, controllers, pathname: path.to_owned() }
+        });
+        let mounts = drigs_client::proc::parse_mounts(&mounts);
+        for parent in find(&mounts, &Vec::from_iter(own), &is_delegated) {
             let dir = parent.dir.strip_prefix(root.path()).unwrap().display();
             let features =
                 [(parent.can_kill(), "finds"), (parent.memory, "memory"), (parent.cpus, "cpus")];

@@ -1,10 +1,9 @@
 //! Notices when the driver's libraries are replaced. A process that has loaded the old ones keeps working.
 
 use std::{
-    fs,
     hash::{DefaultHasher, Hash as _, Hasher as _},
     os::unix::fs::MetadataExt as _,
-    path::{Path, PathBuf},
+    path::PathBuf,
 };
 
 pub struct DriverFiles([PathBuf; 3]);
@@ -12,9 +11,8 @@ pub struct DriverFiles([PathBuf; 3]);
 impl DriverFiles {
     /// Call it when NVML is loaded.
     pub fn find() -> DriverFiles {
-        let maps = fs::read_to_string("/proc/self/maps").unwrap_or_default();
-        let line = maps.lines().find(|it| it.contains("/libnvidia-ml.so")).unwrap_or_default();
-        let loaded = Path::new(&line[line.find('/').unwrap_or(0)..]);
+        let is_nvml = |it: &PathBuf| it.to_string_lossy().contains("/libnvidia-ml.so");
+        let loaded = drigs_client::proc::mapped_files().find(is_nvml).unwrap_or_default();
         // The loader's cache covers a library that is installed in another directory.
         DriverFiles(
             ["libnvidia-ml.so.1", "libcuda.so.1", "/etc/ld.so.cache"]

@@ -1,8 +1,9 @@
 //! Detects VRAM that is held by no process, or by a killed process that does not exit.
 
-use std::{collections::BTreeMap, fs};
+use std::collections::BTreeMap;
 
 use super::{Owner, owner::Owners, reader::Card};
+use drigs_client::proc;
 use drigs_core::model::{Bytes, Gpu, GpuUuid};
 
 /// Tracks suspected VRAM leaks for each physical GPU, by UUID.
@@ -22,8 +23,6 @@ const MIN_POLLS: u32 = 3;
 const MIN_LEAK_BYTES: u64 = 256 << 20;
 pub const LEAK: &str = "VRAM leak: memory is in use but belongs to no process";
 pub const HUNG: &str = "a killed process is hung on the GPU and does not exit";
-/// The bit of SIGKILL in a signal mask.
-const KILL: u64 = 1 << 8;
 
 impl Leaks {
     /// Returns the GPUs that show a VRAM leak or a hung process, but not yet in enough consecutive polls to be taken out of
@@ -56,10 +55,5 @@ impl Leaks {
 
 /// Whether the process has a pending SIGKILL.
 fn is_dying(pid: u32) -> bool {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let pending = |line: &str| {
-        let set = line.strip_prefix("SigPnd:").or(line.strip_prefix("ShdPnd:"))?;
-        u64::from_str_radix(set.trim(), 16).ok()
-    };
-    status.lines().filter_map(pending).any(|set| set & KILL != 0)
+    proc::status(pid).is_some_and(|it| proc::has_signal(it.sigpnd | it.shdpnd, libc::SIGKILL))
 }
