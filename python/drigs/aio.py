@@ -44,9 +44,8 @@ class AsyncClient:
         *,
         ca: str | None = None,
         timeout: float | None = None,
-        patience: float = 30.0,
     ) -> None:
-        self.client = Client(url, token, ca=ca, timeout=timeout, patience=patience)
+        self.client = Client(url, token, ca=ca, timeout=timeout)
 
     submit = _later(Client.submit)
     submit_many = _later(Client.submit_many)

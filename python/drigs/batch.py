@@ -7,8 +7,7 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from drigs.directory import is_about_origin
-from drigs.errors import ApiError, DrigsError, Invalid, NotFound, Unavailable, of_status
+from drigs.errors import ApiError, DrigsError, Invalid, Unavailable, of_status
 
 #: The cluster's limit on the jobs in one request.
 MAX_JOBS = 500
@@ -21,15 +20,8 @@ class Submission(NamedTuple):
 
     job: dict[str, Any]
     origin: dict[str, Any]
-    """The keys that record the Git commit, the files' times and what was left out, which an older controller does not know."""
+    """The keys that record the Git commit, the files' times and what was left out."""
     key: str
-
-    def for_older_controller(self, error: ApiError) -> Submission | None:
-        """If `error` rejects a key of `origin`, which the job can do without, leaves out the keys of that key's release."""
-        for keys in ("files_times",), ("git_history", "files_left_out"), self.origin:
-            if any(f"unknown key `{name}`" in error.detail for name in keys if name in self.origin):
-                return self._replace(origin={name: it for name, it in self.origin.items() if name not in keys})
-        return None
 
 
 #: The cluster's answer to one job.
@@ -45,11 +37,9 @@ def submit_all(
         for group, body in _groups(submissions):
             answers = _try_batch(body, post_batch) if len(group) > 1 else None
             for index, submission in enumerate(group):
-                outcome = _try_one(submission, post_one) if answers is None else answers[index]
-                older = submission.for_older_controller(outcome) if isinstance(outcome, ApiError) else None
-                outcomes.append(_try_one(older, post_one) if older else outcome)
+                outcomes.append(_try_one(submission, post_one) if answers is None else answers[index])
         for accepted in (it for it in outcomes if isinstance(it, dict)):
-            for warning in (it for it in accepted.get("warnings", ()) if not is_about_origin(it)):
+            for warning in accepted.get("warnings", ()):
                 warnings.warn(f"job {accepted['job_id']}: {warning}", stacklevel=3)
         rejected = [(index, it) for index, it in enumerate(outcomes) if isinstance(it, ApiError)]
         if rejected:
@@ -74,10 +64,10 @@ def _groups(submissions: Sequence[Submission]) -> Iterator[tuple[Sequence[Submis
 
 
 def _try_batch(body: bytes, post_batch: Callable[[bytes], Any]) -> list[Outcome] | None:
-    """Returns None if a controller is too old for batches. Single requests with the same keys then have the same effect."""
+    """Returns None if the batch is invalid as a whole. Single requests with the same keys then show which jobs are."""
     try:
         answers = post_batch(body)["jobs"]
-    except (NotFound, Invalid):
+    except Invalid:
         return None
     return [it["accepted"] if "accepted" in it else _rejection(it["rejected"]) for it in answers]
 

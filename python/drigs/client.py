@@ -20,7 +20,6 @@ from urllib.parse import quote
 from drigs import laptop
 from drigs.batch import Submission, submit_all
 from drigs.context import Origin, with_context
-from drigs.directory import is_about_origin
 from drigs.download import Artifact, extract, reporting_interruption, unchanged
 from drigs.errors import DrigsError, Invalid, JobFailed, NotFound, Unavailable, Unreachable
 from drigs.login import SavedUrls, saved_login
@@ -47,7 +46,7 @@ class Client:
 
     `url` may name several: a list, or a text with commas. Without it DRIGS_URL says where, without `token` DRIGS_API_KEY or
     DRIGS_TOKEN. `ca` is a file with the authority's certificate by which `https` controllers are known, or DRIGS_TLS_CA. While no
-    controller answers, each call retries for `timeout` seconds (default 30). `patience` is the older name of `timeout`.
+    controller answers, each call retries for `timeout` seconds (default 30).
 
     Without any URL, the client uses the settings of `drigs login`. DRIGS_PROXY names an HTTP CONNECT proxy.
 
@@ -65,7 +64,6 @@ class Client:
         *,
         ca: str | None = None,
         timeout: float | None = None,
-        patience: float = 30.0,
     ) -> None:
         url = url or os.environ.get("DRIGS_URL")
         # The saved token must never go to another cluster's URL.
@@ -77,7 +75,7 @@ class Client:
         self._access_token = token
         self._is_laptop = laptop.is_laptop()
         urls = url.split(",") if isinstance(url, str) else url
-        self._transport = Transport(urls, token, ca, patience if timeout is None else timeout, proxy)
+        self._transport = Transport(urls, token, ca, 30.0 if timeout is None else timeout, proxy)
         if token and token == login.get("token"):
             self._transport.saved = SavedUrls(login)
 
@@ -98,10 +96,8 @@ class Client:
         priority: int | None = None,
         queue: str | None = None,
         extra: Mapping[str, Any] | None = None,
-        more: Mapping[str, Any] | None = None,
         strict: bool = False,
         idempotency_key: str | None = None,
-        key: str | None = None,
         export: str | None = None,
         files: Files | Paths | None = None,
         artifacts: Paths | None = None,
@@ -128,8 +124,7 @@ class Client:
         """Returns the job's id, once the cluster will not lose it any more.
 
         `extra` holds other keys of a job file: `{"retry": 3, "depends_on": "afterok:12"}`. With `strict`, what no worker could run
-        is refused rather than left waiting. Submissions with the same `idempotency_key` are one job. `more` and `key` are the older
-        names of `extra` and `idempotency_key`.
+        is refused rather than left waiting. Submissions with the same `idempotency_key` are one job.
 
         The job gets this process's umask and its venv or conda environment. `export="NONE"` leaves the environment out, and
         `export="ALL"` passes all variables. From macOS and Windows, it gets none of these, and not the current directory either.
@@ -183,10 +178,10 @@ class Client:
             "build_once": build_once or None,
             "rebuild": rebuild or None,
         }
-        said = {**_as_job_keys(said), **(more or {}), **(extra or {})}
+        said = {**_as_job_keys(said), **(extra or {})}
         job = job_file(work, {name: it for name, it in said.items() if it is not None}, self._is_laptop)
         Origin(export, self._access_token, self._is_laptop).add_to(job)
-        return self._send("/v1/jobs", job, self._take_files(job), strict, idempotency_key or key)
+        return self._send("/v1/jobs", job, self._take_files(job), strict, idempotency_key)
 
     def rerun(
         self,
@@ -245,9 +240,8 @@ class Client:
         """
         if isinstance(works, (str, Mapping)):
             raise TypeError("submit_many takes a list of jobs; use `submit` for one")
-        key = idempotency_key or settings.pop("key", None) or str(uuid.uuid4())
-        more = settings.pop("more", None) or {}
-        said = {**_as_job_keys({**settings, "project": settings.get("project") or None}), **more, **(extra or {})}
+        key = idempotency_key or str(uuid.uuid4())
+        said = {**_as_job_keys({**settings, "project": settings.get("project") or None}), **(extra or {})}
         said = {name: it for name, it in said.items() if it is not None}
         if said.get("files") and not isinstance(said["files"], Files):
             said["files"] = path_list(said["files"])
@@ -296,7 +290,7 @@ class Client:
         self._warn_of_earlier_attempts(job.get("inputs"))
         uploaded, origin = self._uploaded(files, job, depth=2)
         answer = self._post_job(path, _submission(job, uploaded, origin, key or str(uuid.uuid4())), strict, **query)
-        for warning in (it for it in answer.get("warnings", ()) if not is_about_origin(it)):
+        for warning in answer.get("warnings", ()):
             warnings.warn(f"job {answer['job_id']}: {warning}", stacklevel=3)
         return str(answer["job_id"])
 
@@ -310,12 +304,7 @@ class Client:
     def _post_job(self, path: str, submission: Submission, strict: bool, **query: int | None) -> Any:
         job, origin, key = submission
         headers = {"Idempotency-Key": key}
-        try:
-            return self._json("POST", path, body={**job, **origin}, headers=headers, query={**_submit_query(strict), **query})
-        except Invalid as error:
-            if (older := submission.for_older_controller(error)) is None:
-                raise
-            return self._post_job(path, older, strict, **query)
+        return self._json("POST", path, body={**job, **origin}, headers=headers, query={**_submit_query(strict), **query})
 
     def map(
         self,
@@ -324,13 +313,12 @@ class Client:
         /,
         *,
         max_running: int | None = None,
-        at_once: int | None = None,
         **settings: Any,
     ) -> str:
         """Runs `command` once for each value, as the tasks of one job, and returns its id.
 
         The value takes the place of each `{}` in the command, or follows it. `settings` are those of `submit`.
-        `max_running` limits the number of concurrent tasks; `at_once` is its older name.
+        `max_running` limits the number of concurrent tasks.
         """
         words = command_words(command)
         texts = [str(value) for value in values]
@@ -341,11 +329,10 @@ class Client:
         line = " ".join('"$1"'.join(shlex.quote(part) if part else "" for part in word.split("{}")) or "''" for word in words)
         # A task's index says how many of the values come before its own.
         program = f'shift "$DRIGS_TASK_ID"; exec {line}'
-        at_once = at_once if max_running is None else max_running
-        array = f"0-{len(texts) - 1}" + (f"%{at_once}" if at_once else "")
+        array = f"0-{len(texts) - 1}" + (f"%{max_running}" if max_running else "")
         script_or_program = next((word for word in words if word.endswith((".py", ".sh"))), words[0])
         settings = {"name": os.path.basename(script_or_program), **settings}
-        settings["more"] = {**settings.get("more", {}), **(settings.pop("extra", None) or {}), "array": array}
+        settings["extra"] = {**(settings.get("extra") or {}), "array": array}
         return self.submit(["sh", "-c", program, "map", *texts], **settings)
 
     def job(self, job: str | Job) -> Job:
@@ -361,13 +348,12 @@ class Client:
         active: bool = False,
         spec: bool = False,
         page_size: int | None = None,
-        page: int = 100,
         since: str | None = None,
         search: str | None = None,
     ) -> Iterator[Job]:
         """The newest first, with their specs only if asked for. `active` leaves out those that are over, `name` may be a part of it.
 
-        Fetches `page_size` jobs at a time (default 100), as they are needed. `page` is the older name of `page_size`.
+        Fetches `page_size` jobs at a time (default 100), as they are needed.
         `since` (`7d`, a day in UTC, or a time) leaves out the jobs that finished earlier.
         `search` selects the jobs whose name, command, project or sweep has each of its words, in any case.
         """
@@ -380,7 +366,7 @@ class Client:
             "active": active,
             "since": since,
             "spec": spec,
-            "limit": page if page_size is None else page_size,
+            "limit": 100 if page_size is None else page_size,
         }
         yield from (read(Job, job) for job in self._pages("/v1/jobs", query))
 
@@ -420,7 +406,7 @@ class Client:
             seconds = max(1, min(LONG_POLL, round(left)))
             answer = self._json("GET", _path(job, "wait"), query={"timeout": seconds}, silence=seconds + 10.0)
             seen = read(Job, answer)
-            if seen.status.is_over:
+            if seen.status.is_finished:
                 break
             if deadline is not None and time.monotonic() >= deadline:
                 raise TimeoutError(f"job {job} is still {seen.status} after {timeout:g} s")
@@ -467,8 +453,8 @@ class Client:
             return
         shown = 0
         while (found := self._next_attempt(job, shown)) is not None:
-            number, is_over = found
-            yield from self._output(job, follow, None if shown else tail, None if is_over and not shown else number, view)
+            number, is_finished = found
+            yield from self._output(job, follow, None if shown else tail, None if is_finished and not shown else number, view)
             shown = max(number, 1)
 
     def _output(self, job: str | Job, follow: bool, tail: int | None, attempt: int | None, view: Query) -> Iterator[str]:
@@ -738,13 +724,13 @@ class Client:
         """The one after `shown`, once it has begun, and whether the task is over; `None` where the task is over without another."""
         while True:
             task = self._task(job)
-            number, is_over = task["attempt"], JobStatus(task["status"]).is_over
+            number, is_finished = task["attempt"], JobStatus(task["status"]).is_finished
             reason = (task["ended"] or {}).get("reason")
             # One that another will follow has printed what it had to, and one that could not start says why.
-            has_output = task["started_at"] or reason == "START_FAILED" or (reason and not is_over)
-            if (number > shown and has_output) or (is_over and not shown):
-                return int(number), is_over
-            if is_over:
+            has_output = task["started_at"] or reason == "START_FAILED" or (reason and not is_finished)
+            if (number > shown and has_output) or (is_finished and not shown):
+                return int(number), is_finished
+            if is_finished:
                 return None
             time.sleep(POLL)
 

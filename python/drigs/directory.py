@@ -72,11 +72,6 @@ def shell_variables(shell: Mapping[str, str], is_set: Callable[[str], bool], roo
     return json.dumps({"values": values, "access": access, "code": code}, separators=(",", ":"))
 
 
-def is_about_origin(warning: str) -> bool:
-    """Whether a warning is that of an older controller about a variable of this module."""
-    return warning.startswith((f"your {DIRECTORY_ID} ", f"your {SHELL_VARIABLES} "))
-
-
 def _kernel_start() -> int:
     with select.epoll() as poller:
         time = os.fstat(poller.fileno()).st_ctime_ns

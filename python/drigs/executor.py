@@ -185,13 +185,13 @@ class Executor(concurrent.futures.Executor):
             self._client.wait(next(iter(futures)), timeout=1)
         except TimeoutError:
             pass
-        active = {job.job_id: job for job in self._client.jobs(name=self._mark, active=True, page=1000)}
+        active = {job.job_id: job for job in self._client.jobs(name=self._mark, active=True, page_size=1000)}
         for job_id, future in futures.items():
             # A controller that lags behind may not list a job yet, so only the job's own word counts for its end.
             job = active.get(job_id) or self._client.job(job_id)
             if job.status == JobStatus.CANCELLED:
                 future.was_cancelled()
-            elif job.status.is_over:
+            elif job.status.is_finished:
                 self._settle(future, job)
             elif job.status == JobStatus.RUNNING:
                 future.runs()

@@ -34,13 +34,9 @@ class JobStatus(Word):
     RECOVERING = "RECOVERING"
 
     @property
-    def is_over(self) -> bool:
-        return self in (JobStatus.COMPLETED, JobStatus.FAILED, JobStatus.CANCELLED)
-
-    @property
     def is_finished(self) -> bool:
-        """Whether the job has completed, failed or been cancelled. `is_over` is the older name."""
-        return self.is_over
+        """Whether the job has completed, failed or been cancelled."""
+        return self in (JobStatus.COMPLETED, JobStatus.FAILED, JobStatus.CANCELLED)
 
 
 class DeviceType(Word):
@@ -158,8 +154,8 @@ class WorkloadSpec:
         return said
 
     @classmethod
-    def of(cls, job_file: Mapping[str, Any]) -> WorkloadSpec:
-        """The other way round."""
+    def from_dict(cls, job_file: Mapping[str, Any]) -> WorkloadSpec:
+        """Builds a spec from the keys of a job file."""
         for key in ("memory", "gpu_memory"):
             _check_unit(key, (job_file.get("resources") or {}).get(key))
         parts: dict[str, Any] = {"name": job_file.get("name") or ""}
@@ -172,11 +168,6 @@ class WorkloadSpec:
             if said.keys() - known:
                 more[name] = {key: value for key, value in said.items() if key not in known}
         return cls(**parts, more=more)
-
-    @classmethod
-    def from_dict(cls, job_file: Mapping[str, Any]) -> WorkloadSpec:
-        """Builds a spec from the keys of a job file. `of` is the older name."""
-        return cls.of(job_file)
 
 
 #: A smaller size without a unit is taken for a mistake.
@@ -384,7 +375,7 @@ def _value(hint: Any, value: Any) -> Any:
     if kind is dict:
         return {name: _value(inner[1], it) for name, it in value.items()}
     if hint is WorkloadSpec:
-        return WorkloadSpec.of(value)
+        return WorkloadSpec.from_dict(value)
     if dataclasses.is_dataclass(hint):
         return read(typing.cast("type[Any]", hint), value)
     if hint is datetime:

@@ -114,7 +114,7 @@ def parse_workload_spec(content: str | Mapping[str, Any]) -> WorkloadSpec:
     if not isinstance(said, Mapping):
         raise SpecParseError("a job file must be a mapping, with entries such as `name: train`")
     try:
-        return WorkloadSpec.of(said)
+        return WorkloadSpec.from_dict(said)
     except (TypeError, ValueError, AttributeError) as error:
         raise SpecParseError(f"invalid job: {error}") from error
 

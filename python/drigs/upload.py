@@ -29,7 +29,7 @@ class Files:
     entries: int
     size_bytes: int
     times: str | None = None
-    """The handle of their modification times. An older controller has none."""
+    """The handle of their modification times."""
 
 
 class Archive:

@@ -72,9 +72,9 @@ class Batches(unittest.TestCase):
                 self.client._json("POST", "/v1/batches", body=body, headers=headers)
         self.assertEqual(list(self.client.jobs(name=self.name)), [])
 
-    def test_a_lost_answer_and_an_older_controller_get_the_same_keys(self):
+    def test_a_lost_answer_and_the_jobs_of_an_invalid_batch_get_the_same_keys(self):
         """https://github.com/hail-is/hail/pull/6557"""
-        with Fake(None, (404, {"detail": "no such route"}), (201, {"job_id": "7"}), (201, {"job_id": "8"})) as fake:
+        with Fake(None, (400, {"detail": "the body is invalid"}), (201, {"job_id": "7"}), (201, {"job_id": "8"})) as fake:
             self.assertEqual(drigs.Client(fake.url).submit_many(["a", "b"]), ["7", "8"])
         lost, repeated, *singles = fake.requests
         self.assertEqual(lost.body, repeated.body)

@@ -79,7 +79,7 @@ class Cluster(unittest.TestCase):
         self.assertEqual(ended.exit_code, 3)
 
     def test_hold_release_and_cancel(self) -> None:
-        job = self.client.submit("sleep 600", more={"hold": True})
+        job = self.client.submit("sleep 600", extra={"hold": True})
         with self.assertRaises(TimeoutError):
             self.client.wait(job, timeout=0)
         self.assertIn("held", str(self.client.explain(job)).lower())
@@ -89,7 +89,7 @@ class Cluster(unittest.TestCase):
 
     def test_a_command_is_mapped_over_values(self) -> None:
         values = ["0.1", "it's", "two words"]
-        job = self.client.map(["echo", "--lr={}", "end"], values, at_once=2)
+        job = self.client.map(["echo", "--lr={}", "end"], values, max_running=2)
         self.assertEqual(self.client.wait(job).status, JobStatus.COMPLETED)
         tasks = [f"{job}.{task['index']}" for task in self.client.tasks(job)]
         printed = sorted(line for task in tasks for line in self.client.logs(task))
@@ -97,7 +97,7 @@ class Cluster(unittest.TestCase):
 
     def test_a_wrong_job_is_refused_in_the_servers_words(self) -> None:
         with self.assertRaisesRegex(drigs.Invalid, "did you mean `priority`"):
-            self.client.submit("true", more={"prioritty": 1})
+            self.client.submit("true", extra={"prioritty": 1})
         with self.assertRaises(drigs.NotFound):
             self.client.job("999999")
 

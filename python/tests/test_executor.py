@@ -68,7 +68,7 @@ class Executor(unittest.TestCase):
             self.assertEqual(list(pool.map(double, map(Point, range(4)))), [Point(0), Point(2), Point(4), Point(6)])
 
     def test_map_cancels_the_remaining_calls_at_its_timeout(self) -> None:
-        with self.pool(name="timed", more={"hold": True}) as pool, self.assertRaises(concurrent.futures.TimeoutError):
+        with self.pool(name="timed", extra={"hold": True}) as pool, self.assertRaises(concurrent.futures.TimeoutError):
             list(pool.map(double, map(Point, range(3)), timeout=0.1, chunksize=2))
         self.assertEqual([job.status for job in self.client.jobs(name="timed.")], [drigs.JobStatus.CANCELLED] * 3)
 
@@ -91,7 +91,7 @@ class Executor(unittest.TestCase):
                 pool.submit(len, os.urandom(1 << 20))
 
     def test_a_waiting_call_can_be_cancelled(self) -> None:
-        with self.pool(more={"hold": True}) as pool:
+        with self.pool(extra={"hold": True}) as pool:
             call = pool.submit(double, Point(1))
             self.assertTrue(call.cancel())
             self.assertEqual(concurrent.futures.wait([call]).done, {call})
@@ -102,7 +102,7 @@ class Executor(unittest.TestCase):
                 other.result()
 
     def test_nothing_is_taken_after_the_shutdown(self) -> None:
-        pool = self.pool(more={"hold": True})
+        pool = self.pool(extra={"hold": True})
         call = pool.submit(double, Point(1))
         pool.shutdown(cancel_futures=True)
         self.assertTrue(call.cancelled())

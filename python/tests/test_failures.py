@@ -84,7 +84,7 @@ class Failures(unittest.TestCase):
         refusal = (404, '{"detail": "no', {"Content-Length": "100"})
         for answer in (half, refusal):
             with Fake(answer) as fake, self.assertRaises(drigs.Unreachable):
-                drigs.Client(fake.url, patience=0).job("7")
+                drigs.Client(fake.url, timeout=0).job("7")
         with Fake(half) as fake, self.assertRaises(drigs.Unreachable):
             drigs.Client(fake.url).requeue("7")
         self.assertEqual(len(fake.requests), 1, "it may have been done")
@@ -101,14 +101,14 @@ class Failures(unittest.TestCase):
 
     def test_patience_ends(self) -> None:
         with self.assertRaisesRegex(drigs.Unreachable, "cannot connect to"):
-            drigs.Client(nobody(), patience=0).job("7")
+            drigs.Client(nobody(), timeout=0).job("7")
         with Fake(problem(503, "no leader")) as fake, self.assertRaisesRegex(drigs.Unavailable, "no leader"):
-            drigs.Client(fake.url, patience=0).job("7")
+            drigs.Client(fake.url, timeout=0).job("7")
 
     def test_jobs_are_listed_page_by_page(self) -> None:
         pages = ((200, [JOB, JOB], {"X-Next-Cursor": "7"}), (200, [JOB]))
         with Fake(*pages) as fake:
-            self.assertEqual(len(list(drigs.Client(fake.url).jobs(active=True, page=2))), 3)
+            self.assertEqual(len(list(drigs.Client(fake.url).jobs(active=True, page_size=2))), 3)
         targets = [request.target for request in fake.requests]
         self.assertEqual(targets, ["/v1/jobs?active=true&spec=false&limit=2", "/v1/jobs?active=true&spec=false&limit=2&cursor=7"])
 
@@ -117,7 +117,7 @@ class Failures(unittest.TestCase):
         silent = problem(503, "the worker did not send the output in time")
         once, again = "data: one\n\n", ": still here\n\ndata: one\n\ndata: \n\ndata: three\n\nevent: end\ndata: \n\n"
         with Fake(running, silent, running, (200, once), (200, again), over) as fake:
-            lines = drigs.Client(fake.url, patience=0).logs("7", follow=True)
+            lines = drigs.Client(fake.url, timeout=0).logs("7", follow=True)
             self.assertEqual(list(lines), ["one", "", "three"])
 
     def test_output_goes_on_with_the_next_attempt(self) -> None:
@@ -125,7 +125,7 @@ class Failures(unittest.TestCase):
         first, second = ((200, f"data: {word}\n\nevent: end\ndata: \n\n") for word in ("one", "two"))
         looks = task("RUNNING"), task("QUEUED", **failed), task("RUNNING", attempt=2), task("COMPLETED", attempt=2)
         with Fake(looks[0], first, *looks[1:3], second, looks[3]) as fake:
-            lines = drigs.Client(fake.url, patience=0).logs("7", follow=True)
+            lines = drigs.Client(fake.url, timeout=0).logs("7", follow=True)
             self.assertEqual(list(lines), ["one", "two"])
         asked = [request.target for request in fake.requests if "logs" in request.target]
         self.assertEqual(asked, ["/v1/jobs/7/logs?attempt=1&follow=true", "/v1/jobs/7/logs?attempt=2&follow=true"])
@@ -140,7 +140,7 @@ class Failures(unittest.TestCase):
             with Fake((200, JOB), certificate=(certificate, key)) as fake:
                 self.assertEqual(drigs.Client(fake.url, ca=certificate).job("7").name, "train")
                 with self.assertRaisesRegex(drigs.Unreachable, "self.signed certificate"):
-                    drigs.Client(fake.url, patience=0).job("7")
+                    drigs.Client(fake.url, timeout=0).job("7")
 
     def test_the_environment_says_where_and_who(self) -> None:
         with Fake((200, JOB)) as fake:

@@ -70,7 +70,7 @@ class Original(unittest.TestCase):
             url = self.run_in(directory, program).stdout.strip()
             wait_for(lambda: f"the removal of {os.listdir(directory)}", lambda: not os.listdir(directory))
             with self.assertRaises(drigs.Unreachable):
-                drigs.Client(url, patience=0).status()
+                drigs.Client(url, timeout=0).status()
 
     def test_a_controller_that_can_not_start_leaves_nothing(self) -> None:
         with tempfile.TemporaryDirectory() as directory:

@@ -38,25 +38,14 @@ class Projects(unittest.TestCase):
         script = "git init -q; git add .; git -c user.name=a -c user.email=a@example.org commit -qm first; git rev-parse HEAD"
         self.commit = subprocess.check_output(["sh", "-ec", script], text=True).strip()
 
-    def test_the_commit_is_left_out_for_a_controller_that_does_not_know_it(self) -> None:
-        with Fake(UPLOADED, (400, {"detail": "body:1:90: unknown key `git_dirty`; valid keys: name"}), SUBMITTED) as fake:
-            self.assertEqual(drigs.Client(fake.url).submit(["true"], files="."), "7")
-        _, first, second = fake.requests
-        self.assertEqual(body(first), {**body(second), "git_commit": self.commit, "git_dirty": False})
-        self.assertEqual(body(second).keys(), {"execution", "files_handle"})
-
-    def test_a_controller_of_0_4_still_gets_the_commit_also_in_a_batch(self) -> None:
+    def test_a_job_records_its_commit_and_what_its_upload_left_out(self) -> None:
         Path("data.txt").touch()
-        unknown = {"status": 400, "detail": "unknown key `files_left_out`"}
-        batch = (200, {"jobs": [{"rejected": unknown}] * 2})
-        with Fake(UPLOADED, (400, unknown), SUBMITTED, UPLOADED, batch, SUBMITTED, SUBMITTED) as fake:
-            drigs.Client(fake.url).submit(["true"], files=".")
-            self.assertEqual(drigs.Client(fake.url).submit_many([["true"]] * 2, files="."), ["7", "7"])
-        self.assertEqual(body(fake.requests[1])["files_left_out"], ["data.txt"])
-        for request in fake.requests[2], fake.requests[-1]:
-            self.assertEqual(body(request).keys(), {"execution", "files_handle", "git_commit", "git_dirty"})
+        with Fake(UPLOADED, SUBMITTED) as fake:
+            self.assertEqual(drigs.Client(fake.url).submit(["true"], files="."), "7")
+        sent = body(fake.requests[1])
+        self.assertEqual((sent["git_commit"], sent["git_dirty"], sent["files_left_out"]), (self.commit, False, ["data.txt"]))
 
-    def test_other_refusals_are_raised(self) -> None:
+    def test_a_refusal_is_raised(self) -> None:
         with Fake(UPLOADED, (400, {"detail": "unknown key `project`"})) as fake, self.assertRaisesRegex(drigs.Invalid, "`project`"):
             drigs.Client(fake.url).submit(["true"], project=True)
 
@@ -96,7 +85,7 @@ class Projects(unittest.TestCase):
             self.assertEqual(drigs.Client(fake.url).create_dataset("d", "data").version, 1)
         self.assertEqual(names(fake.requests[0]), ["empty", "rows.txt"])
 
-    def test_tasks_of_an_older_controller_have_no_results(self) -> None:
+    def test_a_task_can_have_no_results(self) -> None:
         with Fake((200, [{"task_id": "7.0", "status": "COMPLETED"}])) as fake:
             self.assertEqual(drigs.Client(fake.url).results("7"), [drigs.TaskResult("7.0", drigs.JobStatus.COMPLETED, {}, {})])
 

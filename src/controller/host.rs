@@ -67,8 +67,7 @@ impl Host {
         }))
     }
 
-    /// Whether the machine may still return to its previous program. An agent of 0.4.0 commits no program, so this holds until the
-    /// new agent has taken over.
+    /// Whether the machine may still return to its previous program.
     pub fn is_on_probation(&self) -> bool {
         self.on_probation.load(Ordering::Relaxed)
     }

@@ -53,6 +53,12 @@
 /// - 31: a job can name the log that has its results.
 pub const FEATURE_LEVEL: u32 = 31;
 
+/// The lowest feature level at which a cluster serves: that of the previous release. A leader raises an older cluster to it first.
+/// Only the code that replays stored log entries or reads stored rows looks at lower levels.
+pub const FLOOR: u32 = 31;
+/// The release whose highest feature level is the [`FLOOR`].
+pub const FLOOR_RELEASE: &str = "0.7.0";
+
 /// The feature level at which every new cluster starts. It must be the same in all DRIGS versions, so that replaying the Raft log
 /// applies each entry under the same rules.
 pub const FIRST_LEVEL: u32 = 1;

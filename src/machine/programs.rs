@@ -29,18 +29,13 @@ pub fn is_on_probation(layout: &Layout, state: &State) -> bool {
     committed(layout).is_none_or(|it| it != state.program || it != state.controller_program)
 }
 
-/// Records the current program as the rollback target if the agent is from 0.4.0, which records none. Call it before an upgrade.
-pub fn commit_for_old_agent(layout: &Layout, state: &State) -> anyhow::Result<()> {
-    if state.commits_programs { Ok(()) } else { commit(layout, &state.program) }
-}
-
 /// Returns the highest feature level that a program supports.
 pub async fn level(layout: &Layout, hash: &str) -> anyhow::Result<u32> {
     let mut command = Command::from(launch::command(layout.program(hash)));
     let printed =
         timeout(TIMEOUT, output(command.arg("--version"))).await.context("it hangs")??;
     let (_, level) = printed.split_once("(feature level ").unwrap_or_default();
-    level.trim().trim_end_matches(')').parse().ok().context("it is not DRIGS 0.4.0 or later")
+    level.trim().trim_end_matches(')').parse().ok().context("it does not print a feature level")
 }
 
 /// Fails unless a program can run this machine, and open its controller's data.

@@ -59,7 +59,7 @@ pub struct State {
     /// The hash of the certificate's file and of the names in it.
     #[serde(default)]
     pub certificate_hash: String,
-    /// Whether the agent that wrote this file commits programs. One of 0.4.0 does not, and drops the field.
+    /// Always written as `true`. The previous release reads it after a rollback, and would otherwise take this agent for an old one.
     #[serde(default)]
     pub commits_programs: bool,
     /// The committed program before the current one, and its highest feature level.

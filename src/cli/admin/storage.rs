@@ -7,8 +7,7 @@ use serde_json::json;
 
 use crate::job::lookup::{Among, JobArg};
 use crate::{Failure, Session, Table, screen::table::Cell};
-use drigs_client::api::{Consistency, ErrorKind, blob::StorageStatus, level};
-use drigs_core::level::OUTPUT_DELETION;
+use drigs_client::api::{Consistency, ErrorKind, blob::StorageStatus};
 use drigs_core::model::{BlobKind, Bytes, JobId, Millis, RuleChange, Setting, UserName};
 
 #[derive(Args, Clone, Debug)]
@@ -90,11 +89,6 @@ pub async fn run(args: StorageArgs, session: &mut Session<'_>) -> Result<(), Fai
             }
             if kind == Some(BlobKind::Log) {
                 session.screen.note("the last lines of output and the workers' copies remain; to delete them too, leave out --kind");
-            } else if kind.is_none()
-                && let Err(error) =
-                    level::require(session.api, "deleting them", OUTPUT_DELETION).await
-            {
-                session.screen.warn([format!("the last lines of output may remain; {error}")]);
             }
             session.screen.report(&json!({ "deleted": jobs }))
         }

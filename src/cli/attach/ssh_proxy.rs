@@ -19,12 +19,6 @@ use drigs_client::api::exec::ExecRequest;
 use drigs_client::api::stream::{StreamRequest, StreamTarget};
 use drigs_client::telemetry::sanitize::sanitize;
 
-/// The command that an older worker runs instead of the SSH server.
-const TOO_OLD: [&str; 3] = [
-    "/bin/sh",
-    "-c",
-    "echo 'drigs: the job was started by a worker that is too old for SSH; upgrade the worker and restart the job, or use `drigs exec`' >&2; exit 125",
-];
 /// How long `ssh` gets to read an error and close the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const SSH_MSG_DISCONNECT: u8 = 1;
@@ -38,8 +32,7 @@ pub async fn run(host: &str, session: &mut Session<'_>) -> Result<(), Failure> {
     let attempt = wait_until_running(session, target).await?;
     let open = StreamRequest { attempt, node, target: StreamTarget::Exec };
     let stream = session.api.open_stream(open).await?;
-    let command = TOO_OLD.map(str::to_owned).into();
-    let request = ExecRequest { command, stdin: true, ssh: true, ..ExecRequest::default() };
+    let request = ExecRequest { stdin: true, ssh: true, ..ExecRequest::default() };
     IS_CONNECTED.store(true, Ordering::Relaxed);
     exit_like(Console::open(&request)?.relay(stream, request).await?)
 }

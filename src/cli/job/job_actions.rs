@@ -9,9 +9,9 @@ use serde::Serialize;
 use crate::job::lookup::{Among, JobArg};
 use crate::{Failure, Session, context::pages, setup::whoami};
 use drigs_client::api::{
-    ApiError, ErrorKind, JobAction, JobFilter, JobView, MAX_CANCELLED, TargetRef, TaskFilter,
+    ApiError, ErrorKind, JobAction, JobFilter, JobView, MAX_CANCELLED, TargetRef,
 };
-use drigs_core::model::{JobId, Sort as _, StateSet, TaskId, TaskState, UserName};
+use drigs_core::model::{JobId, Sort as _, StateSet, TaskState, UserName};
 
 #[derive(Args, Clone, Debug)]
 pub struct RequeueArgs {
@@ -150,7 +150,7 @@ async fn confirm_others(jobs: &[JobView], session: &mut Session<'_>) -> Result<(
 }
 
 /// Cancels many jobs, each given with its owner, and returns those that it has cancelled. The caller cancels the others one by one,
-/// which reports their errors, and also works with older controllers.
+/// which reports their errors.
 pub(crate) async fn cancel_in_batches(
     mut jobs: Vec<(&UserName, JobId)>,
     session: &Session<'_>,
@@ -176,34 +176,6 @@ fn cancel_action(job: &JobView, states: StateSet) -> JobAction {
         true => JobAction::CancelInStates(states),
         false => JobAction::Cancel,
     }
-}
-
-/// Asks the cluster to apply an action, such as cancel or hold, to one job or task.
-///
-/// Older clusters (below feature level 8) reject a request such as "cancel this job's waiting tasks". In that case, this function
-/// lists the matching tasks and cancels them one by one.
-async fn perform(
-    target: TargetRef,
-    action: JobAction,
-    session: &Session<'_>,
-) -> Result<(), ApiError> {
-    let act = |target, action| session.api.act(target, action, session.user.clone());
-    let Err(error) = act(target, action).await else { return Ok(()) };
-    let (JobAction::CancelInStates(states), ErrorKind::Invalid | ErrorKind::Conflict) =
-        (action, error.kind)
-    else {
-        return Err(error);
-    };
-    let job = target.job();
-    let filter =
-        TaskFilter { job, index: None, states: states.into(), limit: PAGE_SIZE, after: None };
-    // List first: cancelling a running task lets a waiting task start, which must not be selected too.
-    let tasks = pages::tasks(session.api, filter, session.consistency);
-    let indices: Vec<u32> = tasks.map_ok(|task| task.index).try_collect().await?;
-    for index in indices {
-        act(TargetRef::Task(TaskId { job, index }), JobAction::Cancel).await?;
-    }
-    Ok(())
 }
 
 pub async fn hold(args: JobTargets, session: &mut Session<'_>) -> Result<(), Failure> {
@@ -252,7 +224,7 @@ async fn perform_and_describe(
     action: JobAction,
     session: &mut Session<'_>,
 ) -> Result<String, ApiError> {
-    perform(target, action, session).await?;
+    session.api.act(target, action, session.user.clone()).await?;
     Ok(match action {
         JobAction::CancelInStates(states) | JobAction::RequeueInStates(states) => {
             format!("the {states} tasks of {target}")

@@ -69,19 +69,13 @@ pub async fn run(args: JobsArgs, session: &mut Session<'_>) -> Result<(), Failur
     args.watch
         .run(session, async |session| {
             let text = args.search.as_deref();
-            let search::Found { mut page, may_miss_sweeps } =
+            let page =
                 search::jobs(session.api, filter.clone(), text, session.consistency).await?;
-            // Older controllers ignore `since`.
-            page.jobs.retain(|job| job.completed_at.is_none_or(|at| Some(at) >= since));
             session.screen.show(&page.jobs, |screen| match text {
                 Some(_) if !screen.is_wide() => matches(&page.jobs, screen),
                 Some(_) | None => table(&page.jobs, screen),
             })?;
             let is_cut = text.is_some() && page.jobs.len() < filter.limit as usize;
-            session.screen.warn(
-                may_miss_sweeps
-                    .then_some("the values of sweeps were not searched; upgrade all controllers"),
-            );
             note_omissions(&page, is_cut, session);
             if is_filtered { Ok(()) } else { check_all_found(&filter.ids, &page) }
         })

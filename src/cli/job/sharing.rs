@@ -8,9 +8,8 @@ use serde_json::json;
 
 use crate::job::lookup::{Among, JobArg};
 use crate::{Failure, Session};
-use drigs_client::api::{JobDetail, level};
+use drigs_client::api::JobDetail;
 use drigs_client::blob::{self, StoredFiles, StoredFilter};
-use drigs_core::level::{PRIVATE_SCRIPTS, RESUME_AND_GRANTS};
 use drigs_core::model::{BlobKind, JobId, JobSpec, Readers, UserName, submit_context::SCRIPT};
 
 #[derive(Args, Clone, Debug)]
@@ -43,8 +42,6 @@ Examples:
 
 pub async fn run(args: ReadersArgs, allow: bool, session: &mut Session<'_>) -> Result<(), Failure> {
     let (api, job) = (session.api, args.job.resolve_unique(Among::All, session).await?);
-    let current = api.cluster().await?.feature_level;
-    level::check("sharing a job", RESUME_AND_GRANTS, current)?;
     let everyone = args.everyone.then(|| Readers::EVERYONE.to_owned());
     let mut names = Vec::from_iter(args.users.into_iter().chain(everyone).map(UserName::new));
     if !allow {
@@ -63,7 +60,7 @@ pub async fn run(args: ReadersArgs, allow: bool, session: &mut Session<'_>) -> R
     }
     let detail = api.job(job, session.consistency).await?;
     if is_granting {
-        let warnings = exposures(&detail, current, session).await?;
+        let warnings = exposures(&detail, session).await?;
         session.screen.warn(warnings);
     }
     let view = detail.job;
@@ -78,21 +75,15 @@ pub async fn run(args: ReadersArgs, allow: bool, session: &mut Session<'_>) -> R
     })
 }
 
-/// Returns a warning for each way in which readers see more than [`GRANT_HELP`] suggests, in a cluster at the level `current`.
+/// Returns a warning for each way in which readers see more than [`GRANT_HELP`] suggests.
 async fn exposures(
     detail: &JobDetail,
-    current: u32,
     session: &Session<'_>,
 ) -> Result<Vec<String>, Failure> {
     let (job, mut warnings) = (detail.job.job_id, Vec::new());
     if !session.api.rules(session.consistency).await?.settings.private_jobs {
         warnings.push(String::from(
             "every user of this cluster sees the job's script and the values of --env; an admin can change that with `drigs settings set --private-jobs true`",
-        ));
-    }
-    if let Err(error) = level::check("hiding them", PRIVATE_SCRIPTS, current) {
-        warnings.push(format!(
-            "readers may see the job's script and its unmasked results file; {error}"
         ));
     }
     let revoke = format!("and readers get them; if one has a key, run `drigs revoke {job}`");

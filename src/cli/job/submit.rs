@@ -396,6 +396,6 @@ async fn read(
     }
     let mut translation = slurm.translate(submitter).await?;
     let mut prepared = Prepared::new(std::mem::take(&mut translation.draft), env)?;
-    let warnings = script::complete(translation, &mut prepared.spec, submitter).await?;
+    let warnings = script::complete(translation, &mut prepared.spec)?;
     Ok((one(prepared), warnings))
 }

@@ -47,7 +47,7 @@ pub async fn run(mut args: UpdateArgs, session: &mut Session<'_>) -> Result<(), 
         ));
     }
     let targets = ids.into_iter().map(TargetRef::Job).collect();
-    // Clusters below feature level 10 can change only the priority, with a job action.
+    // A change of the priority alone has its own action and event.
     if let Some(priority) = update.priority
         && update == (JobUpdate { priority: Some(priority), ..JobUpdate::default() })
     {

@@ -31,8 +31,7 @@ use drigs_client::rpc::{
     client::{Client, ClientConfig},
     tls,
 };
-use drigs_core::level::REMOTE_LEVEL;
-use drigs_core::model::{Capabilities, counted};
+use drigs_core::model::counted;
 
 /// Maximum time for the local test cluster to become ready.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -114,7 +113,7 @@ fn client(layout: &Layout) -> anyhow::Result<Client> {
 
 /// Returns whether the test cluster has finished starting. Both of these must hold:
 /// - The cluster has enabled all features that its controllers support.
-/// - The given number of workers have joined, sent a heartbeat and reported which features they support.
+/// - The given number of workers have joined and sent a heartbeat.
 async fn has_started(client: &Client, workers: usize) -> Result<bool, ApiError> {
     let joined = client.workers(Consistency::Linearizable).await?;
     let cluster = client.cluster().await?;
@@ -122,7 +121,6 @@ async fn has_started(client: &Client, workers: usize) -> Result<bool, ApiError> 
     let is_ready = |worker: &&WorkerView| {
         matches!(worker.status.as_str(), "READY" | "UNHEALTHY")
             && worker.confinement.is_some()
-            && (cluster.feature_level < REMOTE_LEVEL || worker.capabilities != Capabilities::NONE)
     };
     Ok(Some(cluster.feature_level) >= supported
         && joined.iter().filter(is_ready).count() >= workers)

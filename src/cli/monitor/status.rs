@@ -4,7 +4,6 @@ use std::{path::Path, time::Duration};
 
 use crate::{Failure, Session, Watch};
 use drigs_client::api::{Api, MemberView, StatusView, TaskCountsView};
-use drigs_core::level::PROTECTION_LEVEL;
 use drigs_core::model::{Problem, counted};
 
 /// Timeout for checking whether any controller responds. `drigs status` uses that check to tell a cluster without a leader from
@@ -31,8 +30,7 @@ pub async fn run(watch: Watch, session: &mut Session<'_>) -> Result<(), Failure>
             }
             let cluster = session.api.cluster().await?;
             let mut text = text(&status, &cluster.members);
-            if cluster.feature_level >= PROTECTION_LEVEL
-                && !session.api.rules(session.consistency).await?.settings.protection
+            if !session.api.rules(session.consistency).await?.settings.protection
             {
                 text += HOW_TO_PROTECT;
             }

@@ -15,11 +15,10 @@ use drigs_client::api::Consistency;
 use drigs_client::spec::sbatch::directives::{self, Directive};
 use drigs_client::spec::sbatch::{Mode, flags, getopt::Setting};
 use drigs_client::spec::{self, Draft, Nodes, Span, shell::Commands};
-use drigs_core::level::BATCH_LEVEL;
 use drigs_core::model::submit_context::Export;
 use drigs_core::model::submit_context::script::{ScriptCommand, normalize};
 use drigs_core::model::{
-    Backend, Capabilities, JobSpec, NodeRequirements, StdioFiles, is_default, tmp_disk,
+    Backend, JobSpec, NodeRequirements, is_default, tmp_disk,
 };
 
 /// The `#SBATCH` options that matter only to `sbatch` or `srun`, and so do not apply to a script that runs as an ordinary DRIGS
@@ -87,33 +86,15 @@ impl SlurmScript<'_> {
         submitter: Submitter<'_>,
     ) -> Result<Translation, Failure> {
         match self.mode {
-            Some(Mode::Drigs) => return self.without_steps(submitter, true).await,
-            Some(Mode::Sbatch) if supports_steps(submitter).await? => {
-                return self.with_steps(submitter).await;
-            }
-            Some(Mode::Sbatch) => {
-                return Err(Failure::usage(
-                    "`--script-mode sbatch` works only after the controllers and workers are upgraded",
-                ));
-            }
+            Some(Mode::Drigs) => return self.without_steps(submitter).await,
+            Some(Mode::Sbatch) => return self.with_steps(submitter).await,
+            None if self.calls_srun() => return self.with_steps(submitter).await,
             None => {}
         }
-        let calls_srun = self.calls_srun();
-        if calls_srun && supports_steps(submitter).await? {
-            return self.with_steps(submitter).await;
-        }
-        let mut translation = self.without_steps(submitter, !calls_srun).await?;
+        let mut translation = self.without_steps(submitter).await?;
         // The script did not ask for several nodes, so it does not expect to run on each of them.
         if translation.shape.nodes > 1 && !translation.options.has(Opt::Nodes) {
-            translation = match supports_steps(submitter).await? {
-                true => return self.with_steps(submitter).await,
-                false => self.without_steps(submitter, false).await?,
-            };
-        }
-        if calls_srun {
-            translation.warnings.push(String::from(
-                "`srun` works only after the controllers and workers are upgraded",
-            ));
+            return self.with_steps(submitter).await;
         }
         translation.warnings.extend(self.mode_warning());
         Ok(translation)
@@ -147,12 +128,11 @@ impl SlurmScript<'_> {
         Ok(translation)
     }
 
-    /// Translates a script into an ordinary DRIGS job, which runs the script on every node and has no `srun` steps. If
-    /// `may_add_nodes` is set, the node count is raised when the requested tasks do not fit on one node.
+    /// Translates a script into an ordinary DRIGS job, which runs the script on every node and has no `srun` steps.
+    /// The node count is raised when the requested tasks do not fit on one node.
     async fn without_steps(
         &self,
         submitter: Submitter<'_>,
-        may_add_nodes: bool,
     ) -> Result<Translation, Failure> {
         let mut options = Options::new(Program::Sbatch);
         let mut select = |setting: &Setting, span: &Span| take_option(setting, span, &mut options);
@@ -202,7 +182,7 @@ impl SlurmScript<'_> {
         let is_distributed =
             given.backend == Some(Backend::Distributed) || given.distribution.world_size.is_some();
         if !options.has(Opt::Nodes)
-            && (is_distributed || given.nodes.is_some() || !may_add_nodes || !needs_nodes)
+            && (is_distributed || given.nodes.is_some() || !needs_nodes)
         {
             options.set(Opt::Nodes, "1");
             options.remove(Opt::NodeList);
@@ -305,50 +285,20 @@ impl SlurmScript<'_> {
 }
 
 /// Adds the batch settings to the job, and removes those that the cluster does not support yet. Returns the warnings for the user.
-pub async fn complete(
+pub fn complete(
     translation: Translation,
     spec: &mut JobSpec,
-    submitter: Submitter<'_>,
 ) -> Result<Vec<String>, Failure> {
     translation.complete(spec).map_err(|failure| Failure::usage(failure.message))?;
-    let mut warnings = translation.warnings;
+    let warnings = translation.warnings;
     let Some(mut batch) = spec.batch.take() else { return Ok(warnings) };
     // The submitter's directory need not exist on the workers.
     batch.stdio.optional = !is_default(&batch.stdio);
-    if batch.steps.is_none() && submitter.api.cluster().await?.feature_level < BATCH_LEVEL {
-        if !is_default(&batch.stdio) || !is_default(&batch.nodes) || batch.no_requeue {
-            warnings.push(String::from(
-                "output files, --exclusive, --mem=0, --constraint, --nodelist and --no-requeue are ignored until all controllers are upgraded; use `drigs logs` to read the job's output",
-            ));
-        }
-        return Ok(warnings);
-    }
-    if batch.steps.is_none()
-        && !is_default(&batch.stdio)
-        && capable_workers(submitter).await?.contains(&false)
-    {
-        batch.stdio = StdioFiles::default();
-        warnings.push(String::from(
-            "output files are not written until all workers are upgraded; use `drigs logs` to read the job's output",
-        ));
-    }
     if batch.nodes.exclusive {
         spec.env.retain(|name, _| name != "SLURM_CPUS_ON_NODE" && name != "SLURM_GPUS_ON_NODE");
     }
     spec.batch = (!is_default(&*batch)).then_some(batch);
     Ok(warnings)
-}
-
-async fn supports_steps(submitter: Submitter<'_>) -> Result<bool, Failure> {
-    let workers = capable_workers(submitter).await?;
-    Ok((workers.is_empty() || workers.contains(&true))
-        && submitter.api.cluster().await?.feature_level >= BATCH_LEVEL)
-}
-
-/// Returns for each worker whether it supports steps and output files.
-async fn capable_workers(submitter: Submitter<'_>) -> Result<Vec<bool>, Failure> {
-    let workers = submitter.api.workers(Consistency::Linearizable).await?;
-    Ok(workers.iter().map(|worker| worker.capabilities.contains(Capabilities::BATCH)).collect())
 }
 
 /// Removes a `--constraint` that no worker satisfies, such as one for the features of another cluster, and returns a warning.
@@ -374,12 +324,12 @@ async fn drop_unknown_constraint(
     Ok(Some(warning))
 }
 
-/// Removes a `--tmp` that the cluster cannot check or no worker satisfies, and returns a warning.
+/// Removes a `--tmp` that is invalid or that no worker satisfies, and returns a warning.
 async fn drop_unmet_tmp(
     submitter: Submitter<'_>,
     options: &mut Options,
 ) -> Result<Option<String>, Failure> {
-    let reason = match translation::tmp_disk(submitter.api, options).await {
+    let reason = match translation::tmp_disk(options) {
         Ok(None) => return Ok(None),
         Ok(Some(size)) => {
             let workers = submitter.api.workers(Consistency::Linearizable).await?;
@@ -388,8 +338,7 @@ async fn drop_unmet_tmp(
             }
             format!("{}: no worker reports {size} of temporary disk space", options.place(Opt::Tmp))
         }
-        Err(failure) if failure.kind.is_none() => failure.message,
-        Err(failure) => return Err(failure),
+        Err(failure) => failure.message,
     };
     options.remove(Opt::Tmp);
     Ok(Some(format!("{reason}. The option is ignored")))

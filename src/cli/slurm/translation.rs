@@ -10,7 +10,6 @@ use crate::slurm::resources::{self, Demand, Memory, Shape};
 use crate::slurm::{constraint, container, export, hostlist, timing, variables, wrapper};
 use drigs_client::api::{Api, Consistency};
 use drigs_client::spec::{self, Begin, Draft, Nodes, Span, sbatch::getopt::Setting};
-use drigs_core::level::TMP_DISK;
 use drigs_core::model::{
     Batch, Bytes, Collect as _, JobSpec, MAX_LISTED_WORKERS, MilliCpus, StdioFiles, Steps,
     UserName, WorkerName, is_default,
@@ -155,7 +154,7 @@ impl Translation {
             options.parse(Opt::Constraint, |it| constraint::parse(it, is_multi_node))
         };
         nodes.features = parse(false)?.unwrap_or_default();
-        if let Some(size) = tmp_disk(api, options).await? {
+        if let Some(size) = tmp_disk(options)? {
             nodes.require_tmp_disk(size);
         }
         nodes.exclusive = options.has(Opt::Exclusive);
@@ -290,20 +289,13 @@ impl Translation {
 }
 
 /// Returns the minimum size of each node's temporary disk that `--tmp` gives, or `None` if there is no minimum.
-pub async fn tmp_disk(api: &dyn Api, options: &Options) -> Result<Option<Bytes>, Failure> {
+pub fn tmp_disk(options: &Options) -> Result<Option<Bytes>, Failure> {
     let parse = |text: &str| {
         resources::memory(text).map_err(|_| {
             format!("`{text}` is invalid: expected an amount of temporary disk space (such as 512M or 200G)")
         })
     };
-    let size = options.parse(Opt::Tmp, parse)?.filter(|size| size.0 > 0);
-    if size.is_some() && api.cluster().await?.feature_level < TMP_DISK {
-        let place = options.place(Opt::Tmp);
-        return Err(Failure::failed(format!(
-            "{place} works only after all controllers are upgraded"
-        )));
-    }
-    Ok(size)
+    Ok(options.parse(Opt::Tmp, parse)?.filter(|size| size.0 > 0))
 }
 
 /// Translates the options that each set one field of the job.

@@ -48,7 +48,7 @@ pub struct ExecRequest {
     /// to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub signal: Option<SignalRequest>,
-    /// Runs an SSH server for one connection on stdin and stdout. Only a worker that does not know this field runs `command`.
+    /// Runs an SSH server for one connection on stdin and stdout. `command` is then unused.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ssh: bool,
     /// With `attach`, ends the shell once it has been idle for this long. The worker confirms that with [`Frame::Ready`].

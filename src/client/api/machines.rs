@@ -143,7 +143,7 @@ pub struct MachineReport {
     /// When the newest backup on this machine was taken.
     pub backup_at: Option<Timestamp>,
     pub problems: Vec<String>,
-    /// `None` from an agent of 0.4.0, and for a machine that is known only from its record.
+    /// `None` for a machine that is known only from its record.
     #[serde(skip)]
     pub health: Option<MachineHealth>,
 }
@@ -246,7 +246,6 @@ pub struct MachineOrders {
     pub take_backups: bool,
     pub upgrade: Option<UpgradeOrder>,
     pub view: Option<MachineView>,
-    /// `None` from a controller of 0.4.0.
     pub contender: Option<Contender>,
     /// The address of each machine that may run a controller, by machine name.
     pub names: BTreeMap<String, String>,

@@ -54,7 +54,7 @@ pub fn unordered() -> WriteKey {
     Sequence::new().next()
 }
 
-/// Returns a request's key. Released clients send none.
+/// Returns a request's key.
 ///
 /// # Errors
 /// The header is malformed.

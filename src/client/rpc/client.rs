@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use self::{log_reader::LogReader, route::Route, sender::Sender};
 use crate::api::{
-    ActRequest, Acted, Answer, Api as _, ApiError, Call, ErrorKind, ErrorReason, Handler,
+    Answer, Api as _, ApiError, Call, ErrorKind, ErrorReason, Handler,
     MAX_LONG_POLL, MemberAction, Reply, SubmitRequest, Submitted, WaitAnswer,
     blob::Blobs,
     stream::{Duplex, StreamRequest},
@@ -90,7 +90,6 @@ impl Client {
             bearer,
             deadline,
             forwarding,
-            cluster_level: 0.into(),
             listener,
         });
         Ok(Client { sender, dialer: dialer.with_timeout(deadline) })
@@ -123,7 +122,6 @@ impl Handler for Client {
     fn handle(&self, call: Call) -> Answer<Reply> {
         let sender = self.sender.clone();
         match call {
-            Call::ActOnJob { request } => Box::pin(act(sender, request).map_ok(Reply::ActOnJob)),
             Call::SubmitBatch { requests } => {
                 Box::pin(submit_batch(sender, requests).map_ok(Reply::SubmitBatch))
             }
@@ -151,17 +149,6 @@ impl Handler for Client {
 
     fn handle_stream(&self, request: StreamRequest) -> Answer<Duplex> {
         stream::client::open(self.dialer(), request)
-    }
-}
-
-/// Sends a job action such as cancel. If an older controller rejects the idempotency key, sends the action once more without it.
-async fn act(sender: Arc<Sender>, request: ActRequest) -> Result<Acted, ApiError> {
-    let can_fall_back = request.key.is_some() && !sender.forwarding;
-    match sender.act_once(request.clone()).await {
-        Err(error) if error.kind == ErrorKind::Invalid && can_fall_back => {
-            sender.act_once(ActRequest { key: None, ..request }).await
-        }
-        result => result,
     }
 }
 

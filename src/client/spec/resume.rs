@@ -11,7 +11,6 @@ use crate::api::{
     output_files::{AttemptOutput, OutputFilter, OutputPlace, OutputReport, choose_attempt},
 };
 use crate::blob::{self, Kind, Tree};
-use drigs_core::level::OUTPUT_FILES_LEVEL;
 use drigs_core::model::{
     BlobHash, BlobKind, IndexSet, JobId, JobSpec, Resume, ResumeOutput, WorkerName,
     submit_context::REDACTED,
@@ -26,8 +25,8 @@ pub struct Checkpoints {
     tasks: IndexSet,
     /// Those that have saved a file in their checkpoint directory. The others have stored only artifacts and results.
     saved: IndexSet,
-    /// `None` if the rerun does not resume, or the cluster is too old to say.
-    output: Option<OutputReport>,
+    /// Empty if the rerun does not resume.
+    output: OutputReport,
 }
 
 impl Checkpoints {
@@ -66,12 +65,10 @@ impl Checkpoints {
                 Err(_) => break,
             }
         }
-        let mut output = None;
-        if resumes && api.cluster().await?.feature_level >= OUTPUT_FILES_LEVEL {
-            output = Some(
-                api.output_files(OutputFilter { job, task, ..OutputFilter::default() }).await?,
-            );
-        }
+        let output = match resumes {
+            true => api.output_files(OutputFilter { job, task, ..OutputFilter::default() }).await?,
+            false => OutputReport::default(),
+        };
         Ok(Checkpoints { source: Resume { job, task }, tasks, saved, output })
     }
 
@@ -118,12 +115,7 @@ impl Checkpoints {
                 "--resume continues each task from its own files, but --sweep changes which tasks there are; give each new parameter one value, or resume one task, such as {source}.0"
             )));
         }
-        if choices != ResumeOutput::default() && self.output.is_none() {
-            return Err(refusal(format!(
-                "--attempt and --prefer-upload need feature level {OUTPUT_FILES_LEVEL}: upgrade all controllers"
-            )));
-        }
-        let entries = self.output.as_ref().map_or(&[][..], |it| &it.attempts);
+        let entries = &self.output.attempts;
         if !is_synced
             && !entries.is_empty()
             && entries.iter().all(|it| it.place == OutputPlace::Shared)
@@ -135,7 +127,7 @@ impl Checkpoints {
             false => self.check_snapshots(original, task, choices, spec)?,
         };
         spec.remote_mut().resume = Some(Resume { job: source.job, task });
-        spec.remote_mut().resume_output = self.output.as_ref().map(|_| choices);
+        spec.remote_mut().resume_output = Some(choices);
         Ok(warnings)
     }
 
@@ -149,7 +141,7 @@ impl Checkpoints {
         let last = entries.last().expect("checked by the caller");
         let (source, dir) = (self.source, last.detail.as_deref().unwrap_or_default());
         let is_one_worker = entries.iter().all(|it| it.worker == last.worker)
-            && self.output.as_ref().is_some_and(|it| it.more == 0);
+            && self.output.more == 0;
         if spec.has_files() || (task.is_none() && !is_one_worker) {
             return Err(refusal(format!(
                 "job {source} ran in `{dir}` on its workers, not in a directory that DRIGS made, so its files cannot be moved; run the command there again, without --resume"
@@ -180,14 +172,7 @@ impl Checkpoints {
             };
             refusal(format!("job {source} has {what}: {cause}; to start again, leave out --resume"))
         };
-        let Some(OutputReport { attempts, more }) = &self.output else {
-            return Err(match original.remote().checkpoint_sync {
-                true => nothing("it saved none, or its data has expired or was deleted"),
-                false => refusal(format!(
-                    "job {source} ran without --checkpoint-sync, and resuming from its output files needs feature level {OUTPUT_FILES_LEVEL}: upgrade all controllers"
-                )),
-            });
-        };
+        let OutputReport { attempts, more } = &self.output;
         if task.is_none() && (*more > 0 || attempts.iter().any(AttemptOutput::may_have_files)) {
             return Ok(Vec::new());
         }
@@ -256,13 +241,8 @@ impl Checkpoints {
         let unsaved = self.tasks.without(&self.saved);
         if !unsaved.is_empty() && !is_resumable {
             let which = task.map_or(format!(" in the tasks {unsaved}"), |_| String::new());
-            let restored = if self.output.is_some() {
-                "the other output files"
-            } else {
-                "artifacts and results"
-            };
             warnings.push(format!(
-                "job {source} saved nothing in $DRIGS_CHECKPOINT_DIR{which}; only {restored} are restored, so training may start from the beginning"
+                "job {source} saved nothing in $DRIGS_CHECKPOINT_DIR{which}; only the other output files are restored, so training may start from the beginning"
             ));
         }
         Ok(warnings)

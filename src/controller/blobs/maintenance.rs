@@ -188,10 +188,6 @@ impl Collector {
         let (node, now) = (self.node.clone(), Instant::now());
         // Until it has the log, a new controller sees the first feature level, and would report that it lacks nothing.
         node.peers.catch_up().await?;
-        if !node.peers.supports_blobs() {
-            self.publish(Some(0), &BTreeSet::new());
-            return Ok(());
-        }
         let has_bucket = node.config.bucket.is_some();
         let term = node.peers.own_term().ok().filter(|_| has_bucket);
         let disk = node.disk().await?;

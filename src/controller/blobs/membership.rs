@@ -52,7 +52,7 @@ impl Handover {
     ) -> Result<Option<OwnedRwLockWriteGuard<()>>, ApiError> {
         let peers = &node.peers;
         let voters = change(peers.voters());
-        if voters == peers.voters() || !peers.supports_blobs() || voters.is_empty() {
+        if voters == peers.voters() || voters.is_empty() {
             return Ok(None);
         }
         if peers.replica.raft.read(|state| state.blob_roots().next().is_some()) {

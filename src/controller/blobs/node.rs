@@ -2,7 +2,7 @@
 
 use std::{
     future::ready,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -112,8 +112,7 @@ impl Node {
 
     /// Returns the [preferred size of a write](drigs_client::api::blob::ChunkStore::put_bytes).
     pub fn put_bytes(&self) -> u32 {
-        let is_wanted = self.config.bucket.is_some() && self.peers.supports_packs();
-        if is_wanted { BUCKET_PUT_BYTES } else { 0 }
+        if self.config.bucket.is_some() { BUCKET_PUT_BYTES } else { 0 }
     }
 
     pub async fn put(
@@ -123,7 +122,6 @@ impl Node {
         is_repair: bool,
     ) -> Result<Response, ApiError> {
         let repository = self.primary().await?;
-        self.options.writes_packs.fetch_or(self.peers.supports_packs(), Ordering::Relaxed);
         let purpose = || match is_repair {
             true => Purpose::Repair,
             false => self.peers.replica.raft.read(|it| Purpose::Upload {

@@ -12,7 +12,6 @@ use drigs_client::api::{
     ApiError,
     blob::{PackageAnswer, PackageQuery},
 };
-use drigs_core::level::BUILDS_LEVEL;
 use drigs_core::model::{AttemptId, Job, JobId, PackageList, WorkerId};
 use drigs_core::state::Command;
 
@@ -37,7 +36,6 @@ impl Resolvers {
         query: PackageQuery,
     ) -> Result<PackageAnswer, ApiError> {
         let PackageQuery { attempt, key, proposal, .. } = query;
-        replica.require_level(BUILDS_LEVEL).await?;
         let own = |job: &Job| PackageAnswer {
             list: job.package_list(&key).cloned(),
             ..PackageAnswer::default()

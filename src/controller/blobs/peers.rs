@@ -8,10 +8,9 @@ use crate::calls::replica::{Replica, unavailable};
 use crate::raft::NodeId;
 use drigs_client::api::{
     ApiError,
-    blob::{Operation, PeerRequest, Response, unexpected_response, unsupported},
+    blob::{Operation, PeerRequest, Response, unexpected_response},
 };
 use drigs_client::rpc::blob::PeerClient;
-use drigs_core::level::{PACK_FILES, REMOTE_LEVEL};
 use drigs_core::model::{BlobChange, Collect as _, Sort as _};
 use drigs_core::state::Command;
 
@@ -67,20 +66,12 @@ impl Peers {
         members.into_iter().map(|(id, _)| id).collect()
     }
 
-    pub fn supports_blobs(&self) -> bool {
-        self.replica.raft.read(|state| state.counters.feature_level) >= REMOTE_LEVEL
-    }
-
-    pub fn supports_packs(&self) -> bool {
-        self.replica.raft.read(|state| state.counters.feature_level) >= PACK_FILES
-    }
-
-    /// Fails if the cluster's feature level is too low for blob storage.
-    pub async fn require_support(&self) -> Result<(), ApiError> {
-        if !self.supports_blobs() {
+    /// Fails unless this controller's state has reached the floor, which that of a new member does only with the log.
+    pub async fn require_floor(&self) -> Result<(), ApiError> {
+        if self.replica.raft.is_below_floor() {
             self.catch_up().await?;
         }
-        if self.supports_blobs() { Ok(()) } else { Err(unsupported()) }
+        self.replica.require_floor()
     }
 
     pub async fn send(&self, to: NodeId, operation: Operation) -> Result<Response, ApiError> {

@@ -5,12 +5,12 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::Instant,
 };
 
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::TryStreamExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, RwLock, Semaphore};
 use tracing::warn;
@@ -49,8 +49,6 @@ pub struct Options {
     pub metrics: StorageMetrics,
     /// Notified when a chunk turns out to be damaged.
     pub repair_needed: Arc<Notify>,
-    /// Set once every controller can read [packs](super::pack).
-    pub writes_packs: Arc<AtomicBool>,
 }
 
 /// The reason for writing chunks: a user's upload, which is subject to a quota, or a repair.
@@ -68,8 +66,6 @@ pub enum Purpose {
 /// last part.
 const HEADROOM_DIVISOR: u64 = 4;
 const CONCURRENT_BATCHES: usize = 4;
-/// Without packs, the number of chunks of one batch that are written concurrently, which lets the file system combine their syncs.
-const CONCURRENT_WRITES: usize = 8;
 /// Number of packs that are deleted at a time.
 const DELETED_PACKS: usize = 512;
 
@@ -300,12 +296,7 @@ impl Repository {
             return Ok(());
         }
         self.admit(owner, &chunks, purpose).await?;
-        let per_file =
-            if self.options.writes_packs.load(Ordering::Relaxed) { chunks.len() } else { 1 };
-        let files = Vec::from_iter(Vec::from_iter(chunks).chunks(per_file).map(<[_]>::to_vec));
-        let writes = stream::iter(files).map(|chunks| self.write(namespace, chunks, uploaded_at));
-        let results: Vec<_> = writes.buffer_unordered(CONCURRENT_WRITES).collect().await;
-        results.into_iter().collect()
+        self.write(namespace, Vec::from_iter(chunks), uploaded_at).await
     }
 
     /// Writes one file of chunks for which [`Self::admit`] has reserved space.

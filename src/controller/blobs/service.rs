@@ -40,7 +40,6 @@ use drigs_client::api::{
 use drigs_client::rpc::{
     account::current_user, blob::PeerClient, connector::Connector, dialer::Dialer,
 };
-use drigs_core::level::BUILDS_LEVEL;
 use drigs_core::model::{
     AttemptId, BlobChange, BlobCommit, BlobHash, BlobKey, BlobKind, BlobRef, Downloads, Epoch,
     GangCommit, LateUpload, NodeTree, PackageList, Problem, Role, Sort as _, TreeRef, UserName,
@@ -239,10 +238,9 @@ impl Service {
         principal.check()?;
         check_limits(&request)?;
         // A backup, which pauses garbage collection, must also work without a leader.
-        if matches!(request, Request::Pause { .. }) && !peers.supports_blobs() {
-            return Err(unsupported());
+        if !matches!(request, Request::Pause { .. }) {
+            peers.require_floor().await?;
         }
-        peers.require_support().await?;
         match request {
             // A worker probes the controllers like this.
             Request::Missing { scope, hashes } if hashes.is_empty() && is_preparation(&scope) => {
@@ -284,9 +282,6 @@ impl Service {
             }
             Request::Packages(query) => {
                 principal.require_acts_for(query.worker)?;
-                // An older leader could not decode the operation.
-                let level = peers.replica.raft.read(|state| state.counters.feature_level);
-                drigs_client::api::level::check("this request", BUILDS_LEVEL, level)?;
                 self.send(peers.leader()?, Operation::Packages(query)).await
             }
             Request::Downloads { worker, attempt } => {

@@ -30,7 +30,7 @@ fn key(text: &str) -> Key {
 }
 
 fn options() -> Options {
-    Options { reserve: Some(Bytes(0)), writes_packs: Arc::new(true.into()), ..Options::default() }
+    Options { reserve: Some(Bytes(0)), ..Options::default() }
 }
 
 async fn disk(dir: &TempDir) -> Arc<Repository> {
@@ -224,16 +224,6 @@ async fn the_pack_format_is_stable() {
     fs::write(&path, golden).unwrap();
     let repository = disk(&dir).await;
     assert!(has(&repository, "a").await && has(&repository, "bc").await);
-}
-
-#[tokio::test]
-async fn nothing_is_packed_until_every_controller_can_read_packs() {
-    let dir = TempDir::new().unwrap();
-    let backend = Backend::disk(dir.path().join("blobs")).await.unwrap();
-    let options = Options { writes_packs: Arc::default(), ..options() };
-    upload_all(&Repository::open(backend, options).await.unwrap(), &["a", "b"]).await;
-    assert!(pack_files(&dir).is_empty());
-    assert_eq!(disk(&dir).await.index().count(), 2);
 }
 
 /// A needed chunk occurs twice: https://github.com/rustic-rs/rustic/issues/392

@@ -154,7 +154,7 @@ async fn verify_within(
     limit: Bytes,
 ) -> Result<Verified, ApiError> {
     let peers = &node.peers;
-    peers.require_support().await?;
+    peers.require_floor().await?;
     let term = peers.own_term()?;
     if node.config.bucket.is_some() {
         // Opening the bucket starts a new epoch.

@@ -8,8 +8,7 @@ use crate::leadership::term::Term;
 use crate::raft::{Clock, Raft};
 use crate::store;
 use drigs_client::api::{ApiError, ErrorKind, Position, write_key};
-use drigs_core::level::{ACTION_KEYS, WRITE_KEYS};
-use drigs_core::state::{Command, Event, State, WriteKey};
+use drigs_core::state::{Command, Event, WriteKey};
 
 /// Gives API handlers read and write access to the cluster state through this controller's Raft node.
 #[derive(Clone, Debug)]
@@ -35,10 +34,6 @@ impl Replica {
         self.raft.read(|state| state.counters.feature_level)
     }
 
-    pub fn supports_action_keys(&self) -> bool {
-        self.feature_level() >= ACTION_KEYS
-    }
-
     /// Confirms leadership and waits until all committed entries are applied, so that the next read is linearizable.
     pub async fn read_barrier(&self) -> Result<(), ApiError> {
         self.with_quorum(self.raft.linearize()).await?.map_err(unavailable)
@@ -50,10 +45,7 @@ impl Replica {
         if self.raft.lacks_quorum() {
             return Err(no_quorum());
         }
-        // A new cluster's first term begins only after the leader has set the feature level.
-        if self.terms.borrow().is_none() && self.raft.read(State::is_new_cluster) {
-            return Err(unavailable("the cluster is still starting"));
-        }
+        self.require_floor()?;
         let until_lost = async {
             while !self.raft.lacks_quorum() {
                 tokio::time::sleep(QUORUM_CHECK_INTERVAL).await;
@@ -66,7 +58,8 @@ impl Replica {
     }
 
     /// Fails unless all controllers support the given feature level.
-    pub async fn require_level(&self, needed: u32) -> Result<(), ApiError> {
+    async fn require_level(&self, needed: u32) -> Result<(), ApiError> {
+        self.require_floor()?;
         // Right after an upgrade, the leader may not have raised the feature level yet.
         if needed > self.feature_level()
             && let Some(level) = self.raft.next_feature_level().await
@@ -75,6 +68,14 @@ impl Replica {
             self.with_quorum(self.raft.propose(vec![raise])).await??;
         }
         drigs_client::api::level::check("this request", needed, self.feature_level())
+    }
+
+    /// Fails while the leader has not raised the cluster to the [floor](drigs_core::level::FLOOR).
+    pub fn require_floor(&self) -> Result<(), ApiError> {
+        match self.raft.is_below_floor() {
+            true => Err(unavailable(self.raft.why_below_floor())),
+            false => Ok(()),
+        }
     }
 
     /// Commits `command`, and returns its events and log position.
@@ -95,11 +96,6 @@ impl Replica {
         }
         let count = commands.len();
         Ok(vec![self.commit(vec![Command::Keyed { key, commands }]).await?.remove(0); count])
-    }
-
-    /// Takes the current call's key, if it has one and the cluster supports it.
-    pub fn write_key(&self) -> Option<WriteKey> {
-        write_key::take().filter(|_| self.feature_level() >= WRITE_KEYS)
     }
 
     /// Makes the cluster refuse all further copies of a write.

@@ -15,7 +15,7 @@ use drigs_client::rpc::{
     tls::{Tls, TlsArgs},
 };
 use drigs_client::telemetry::LogFormat;
-use drigs_core::level::FEATURE_LEVEL;
+use drigs_core::level::{FEATURE_LEVEL, FLOOR};
 use drigs_core::model::{Bytes, Millis, Role, TokenName};
 
 /// Flags of `drigs-controller`.
@@ -198,8 +198,8 @@ impl ControllerArgs {
         );
         let max_feature_level = self.max_feature_level.unwrap_or(FEATURE_LEVEL);
         ensure!(
-            (1..=FEATURE_LEVEL).contains(&max_feature_level),
-            "--max-feature-level {max_feature_level} is out of range: 1 to {FEATURE_LEVEL}"
+            (FLOOR..=FEATURE_LEVEL).contains(&max_feature_level),
+            "--max-feature-level {max_feature_level} is out of range: {FLOOR} to {FEATURE_LEVEL}; raise or remove it"
         );
         let peers = match &self.peers {
             Some(text) => parse_peers(text).with_context(|| format!("--peers {text}"))?,

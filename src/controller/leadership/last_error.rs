@@ -1,7 +1,6 @@
 //! Starts a failure's message with the program's own last error.
 
 use drigs_client::last_error::{MAX_CHARS, Quote, quote};
-use drigs_core::level::COORDINATED_GANGS;
 use drigs_core::model::{AttemptId, EndReason, Ending, Part, WorkerId};
 use drigs_core::state::State;
 
@@ -11,8 +10,6 @@ pub struct Context {
     /// The node's worker. `None` if the output can come from other nodes, as that of steps does.
     worker: Option<String>,
     has_peers: bool,
-    /// Whether `apply` can prefer one node's error to another's.
-    can_blame: bool,
     /// The error of a node that has already ended, if that [blames a peer](Quote::blames_peer).
     peers_error: Option<Quote>,
 }
@@ -27,7 +24,6 @@ impl Context {
         Context {
             worker: state.workers.get(&worker).filter(|_| !has_steps).map(|it| it.name.to_string()),
             has_peers,
-            can_blame: has_peers && state.counters.feature_level >= COORDINATED_GANGS,
             peers_error: victims.find_map(|it| quote(&it.tail.as_ref()?.text)),
         }
     }
@@ -61,7 +57,7 @@ pub fn put_first(ending: &mut Ending, context: &Context) {
         let origin = context.origin(None).filter(|_| is_crash);
         return origin.into_iter().for_each(|it| ending.append_message(&format!("it failed {it}")));
     };
-    ending.blames_peer = context.can_blame && error.blames_peer();
+    ending.blames_peer = context.has_peers && error.blames_peer();
     ending.failed_before_stop = !has_failed;
     let origin = context.origin(error.rank.or(ending.tail.as_ref().and_then(|it| it.rank)));
     let origin = origin.map(|it| format!(" ({it})")).unwrap_or_default();
@@ -241,7 +237,7 @@ pub(super) mod tests {
             let mut ending = Ending { reason, ..failure(output) };
             put_first(
                 &mut ending,
-                &Context { worker, has_peers: true, can_blame: true, peers_error },
+                &Context { worker, has_peers: true, peers_error },
             );
             (ending.message.unwrap_or_default(), ending.blames_peer, ending.failed_before_stop)
         };

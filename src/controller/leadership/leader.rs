@@ -112,11 +112,8 @@ impl Leader {
             warn!(term = number, %error, "cannot commit the new leader's first log entry; retrying");
             tokio::time::sleep(BARRIER_RETRY).await;
         }
-        tokio::select! {
-            () = raft.raise_level_of_new_cluster(&fence) => {}
-            () = ended.cancelled() => return LoopExit::Deposed,
-        }
-        if !still_leads(raft) {
+        let is_at_floor = ended.run_until_cancelled(raft.reach_floor(&fence, number)).await;
+        if is_at_floor != Some(true) || !still_leads(raft) {
             return LoopExit::Deposed;
         }
         info!(term = number, "became the leader");

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use self::assignments::{lost_after, run_lease};
 pub use self::assignments::{orders, orders_at, renewal_grant};
 pub(crate) use self::reports::{
-    capabilities_command, room_commands, unpausable_commands, warning_commands,
+    room_commands, unpausable_commands, warning_commands,
 };
 pub use self::reports::{
     commands_for, progress_commands, release_commands, settle_command, stage_commands,
@@ -17,7 +17,6 @@ pub use self::reports::{
 };
 use super::autoscaler;
 use crate::workers::lease::Leases;
-use drigs_core::level::WORKER_FAULTS_LEVEL;
 use drigs_core::model::{
     AttemptId, BlobChange, Collect as _, RunLease, Timestamp, Worker, WorkerId,
 };
@@ -55,7 +54,6 @@ pub fn reconcile(
         return Vec::new();
     }
     let (mut commands, mut moves) = (Vec::new(), Moves::new(state, leases, now));
-    let records_silence = state.counters.feature_level >= WORKER_FAULTS_LEVEL;
     for (id, worker) in state.workers.iter() {
         if leases.is_joining(worker.uuid) {
             continue;
@@ -66,7 +64,7 @@ pub fn reconcile(
             commands.push(Command::ReconnectWorker { worker: *id, epoch: worker.epoch });
         } else if !worker.is_connected() && !worker.estranged {
             give_up_attempts(&mut moves, *id, worker, &mut commands);
-            if records_silence && state.attempts_on(*id).next().is_some() {
+            if state.attempts_on(*id).next().is_some() {
                 commands.extend(leases.silence_command(*id, worker, now));
             }
         } else if worker.is_connected() {
@@ -217,7 +215,7 @@ mod tests {
 
     use super::*;
     use crate::workers::lease::Lease;
-    use drigs_core::model::{AttemptReport, Capabilities, EndReason, LostAfter, Millis, Phase};
+    use drigs_core::model::{AttemptReport, EndReason, LostAfter, Millis, Phase};
     use drigs_core::state::testing::World;
 
     const LONG: Lease = Lease { length: Millis::from_secs(90) };
@@ -263,18 +261,6 @@ mod tests {
                 Vec::from_iter(releases.then_some(Command::ReleaseJob { job: attempt.task.job }));
             assert_eq!(room_commands(&world.state, WorkerId(1), &[], &[report]), expected);
         }
-    }
-
-    #[test]
-    fn capabilities_are_recorded_once_the_cluster_supports_them() {
-        let mut world = World::default();
-        let command =
-            |world: &World| capabilities_command(&world.state, WorkerId(1), Capabilities::ALL);
-        run(&mut world, &["level 8", "worker a"]);
-        assert_eq!(command(&world), None);
-        run(&mut world, &["level 9"]);
-        world.apply(command(&world).unwrap()).unwrap();
-        assert_eq!(command(&world), None);
     }
 
     #[test]

@@ -6,7 +6,6 @@ use tracing::warn;
 
 use crate::calls::replica::Replica;
 use drigs_client::api::{ApiError, ErrorKind};
-use drigs_core::level::CLOCK_RESET_LEVEL;
 use drigs_core::model::{Millis, Problem, ProblemKind, Timestamp};
 use drigs_core::state::Command;
 
@@ -89,7 +88,6 @@ fn follow(replica: &Replica) {
 fn returns_by_itself(replica: &Replica, to: Timestamp) -> bool {
     replica.raft.read(|state| {
         let counters = &state.counters;
-        counters.feature_level >= CLOCK_RESET_LEVEL
-            && counters.time_shifts.explains(counters.now.since(to))
+        counters.time_shifts.explains(counters.now.since(to))
     })
 }

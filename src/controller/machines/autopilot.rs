@@ -13,7 +13,7 @@ use tracing::{info, warn};
 use uuid::Uuid;
 
 use super::{
-    contender::{Lineages, answer_older_agent, check_client, fresh_ids, stored_work},
+    contender::{Lineages, check_client, fresh_ids, stored_work},
     health::{Facts, MAX_CLOCK_OFFSET, WARM_UP},
     observation::{Starting, is_caught_up, is_reachable, observe, role, spares},
     recorder::{self, Alerts},
@@ -38,7 +38,7 @@ use drigs_client::api::{
     services::without_port,
 };
 use drigs_core::autopilot::{Change, Health, next_change};
-use drigs_core::level::LAB_LEVEL;
+use drigs_core::level::{FLOOR, FLOOR_RELEASE};
 use drigs_core::model::lineage::{Relation, relation};
 use drigs_core::model::{Collect as _, Lineage, Millis, Problem, ProblemKind, Sort as _};
 use drigs_core::state::Command;
@@ -114,16 +114,18 @@ impl Autopilot {
     /// Records a machine's report, and returns its orders. A machine of another lineage only learns about this one.
     ///
     /// # Errors
-    /// The machine belongs to another cluster, or this controller to none yet.
-    pub async fn report(&self, mut report: MachineReport) -> Result<MachineOrders, ApiError> {
+    /// The machine's program is too old, or this controller belongs to no cluster yet.
+    pub async fn report(&self, report: MachineReport) -> Result<MachineOrders, ApiError> {
         let raft = &self.replica.raft;
-        // An agent of 0.4.0 cannot choose between lineages, and would follow any leader.
-        let cluster_id =
-            self.check_cluster(report.health.is_none().then_some(&report.cluster_id))?;
-        let is_rival = report.health.is_some() && report.cluster_id != cluster_id;
-        // A controller from before a restore or recovery is no member, whatever its id.
-        let is_outdated =
-            !is_rival && report.cluster_id != cluster_id && report.controller.take().is_some();
+        if report.health.as_ref().is_none_or(|it| it.feature_level < FLOOR) {
+            let message = format!(
+                "this machine runs DRIGS {}, and the controllers need {FLOOR_RELEASE} or later: run `sudo drigs join --program FILE` on it, with the package of their release",
+                report.version
+            );
+            return Err(ApiError::new(ErrorKind::Conflict, message));
+        }
+        let cluster_id = self.check_cluster(None)?;
+        let is_rival = report.cluster_id != cluster_id;
         self.change_lineages(|it| it.saw(&report, &cluster_id));
         if !is_rival {
             self.registry.lock().record(report.clone(), self.replica.clock.now())?;
@@ -160,9 +162,6 @@ impl Autopilot {
         orders.names = registry.all().filter_map(named).into_map();
         let rivals = lineages.rivals().filter_map(|it| it.address.clone());
         orders.candidates = orders.names.values().cloned().chain(rivals).collect();
-        if is_rival && report.health.as_ref().is_some_and(|it| it.now.is_none()) {
-            answer_older_agent(&mut orders, &report);
-        }
         if !is_leader || is_rival {
             return Ok(orders);
         }
@@ -174,7 +173,7 @@ impl Autopilot {
             // A removal that is not committed yet can be undone.
             None => !raft.is_committed_member(id) && starting.is_none_or(|it| it.id != id),
         };
-        orders.retire_controller = is_outdated || report.controller.is_some_and(is_retired);
+        orders.retire_controller = report.controller.is_some_and(is_retired);
         orders.start_controller = starting.map(|it| it.id).filter(|_| report.controller.is_none());
         let mut keepers: Vec<&Machine> = registry.candidates().collect();
         keepers.order_by_key(|it| (role(it, &members) == MachineRole::Voter, &it.report.name));
@@ -258,7 +257,7 @@ impl Autopilot {
                 || reports.any(|it| it.former_clusters.contains(id))
                     && self.lineages.lock().rivals().all(|it| it.cluster_id != *id)
         };
-        check_client(known, own.lineage, raft.read(|state| state.counters.feature_level), has_ended)
+        check_client(known, own.lineage, has_ended)
     }
 
     /// Returns this cluster's id. Fails unless `other` is this cluster, or one that it replaces.
@@ -375,8 +374,7 @@ impl Autopilot {
                 let (members, mut registry) = (raft.status().members, self.registry.lock());
                 raft.read(|state| registry.follow(state, &members));
             }
-            let is_supported = raft.read(|state| state.counters.feature_level >= LAB_LEVEL);
-            let Some(term) = self.replica.term().filter(|_| is_supported) else {
+            let Some(term) = self.replica.term() else {
                 alerts = Alerts::new();
                 continue;
             };

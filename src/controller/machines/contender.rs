@@ -8,9 +8,9 @@ use crate::{host::Host, raft::Raft};
 use drigs_client::api::{
     ApiError, ErrorKind,
     json::rfc3339,
-    machines::{ChoiceEffects, ClusterChoice, FreshIds, MachineOrders, MachineReport},
+    machines::{ChoiceEffects, ClusterChoice, FreshIds, MachineReport},
 };
-use drigs_core::level::{REBUILDS_LEVEL, REQUESTS_LEVEL};
+use drigs_core::level::REBUILDS_LEVEL;
 use drigs_core::model::contest::{ALL, Counts, Work, excess};
 use drigs_core::model::{
     Collect as _, Contender, Lineage, Problem, ProblemKind, Timestamp, counted,
@@ -198,12 +198,10 @@ pub async fn stored_work(raft: &Raft, cluster_id: &str) -> Option<Work> {
 pub fn check_client(
     known: Lineage,
     own: Lineage,
-    level: u32,
     has_ended: impl FnOnce(&String) -> bool,
 ) -> Result<Lineage, ApiError> {
     let (id, own_id) = (&known.cluster_id, &own.cluster_id);
-    // Below that level, the client would take this cluster's older controllers for another cluster's.
-    let is_needless = id.is_empty() && (own.rebuilds == 0 || level < REQUESTS_LEVEL);
+    let is_needless = id.is_empty() && own.rebuilds == 0;
     if is_needless || own_id.is_empty() || id == own_id {
         return Ok(known);
     }
@@ -216,26 +214,13 @@ pub fn check_client(
     Err(ApiError::new(ErrorKind::Unavailable, message))
 }
 
-/// Adapts `orders` for an agent of an earlier release whose machine is in another lineage.
-///
-/// Such an agent compares no writes. It joins any leader of a lineage that was rebuilt later, even if that discards its own work.
-/// So if its machine has a controller, the answer hides that this controller leads, until an admin has chosen this lineage.
-pub fn answer_older_agent(orders: &mut MachineOrders, report: &MachineReport) {
-    match orders.contender.as_mut().filter(|it| it.replaces.get(&report.cluster_id) == Some(&ALL)) {
-        // A date far in the future makes the agent join. It learns the true values with its next report.
-        Some(Contender { lineage, .. }) => {
-            (lineage.rebuilt_at, lineage.is_unconfirmed) = (Timestamp(u64::MAX / 2), false)
-        }
-        None => orders.is_leader &= report.controller.is_none(),
-    }
-}
-
 /// Returns `None` if the cluster was never rebuilt.
 pub fn fresh_ids(counters: &Counters) -> Option<FreshIds> {
     let job = u64::from(counters.skipped_jobs.last()?) + 1;
     Some(FreshIds { job, attempt: counters.doubtful_attempts.saturating_add(1) })
 }
 
+/// Returns `None` for a stored state that is too old to have counted its writes.
 fn applied_work(state: &State, cluster_id: &str) -> Option<Work> {
     (state.counters.feature_level >= REBUILDS_LEVEL).then(|| state.counters.lab.work(cluster_id))
 }
@@ -275,7 +260,7 @@ mod tests {
             ("1", "0", false, None),
             ("1", "0", true, Some("0")),
         ] {
-            let checked = check_client(lineage(known), lineage(own), REQUESTS_LEVEL, |_| has_ended);
+            let checked = check_client(lineage(known), lineage(own), |_| has_ended);
             assert_eq!(checked.ok(), expected.map(lineage), "{known} at {own}");
         }
     }

@@ -10,7 +10,6 @@ use super::{registry::Machine, survey::Survey};
 use crate::raft::{Member, NodeId};
 use drigs_client::api::machines::MachineReport;
 use drigs_client::firewall::Firewall;
-use drigs_core::level::SERVING_LEVEL;
 use drigs_core::model::{Bytes, Millis, Problem, ProblemKind, Timestamp, counted};
 
 /// What a controller knows about the lab.
@@ -92,8 +91,7 @@ impl Facts<'_> {
             return Vec::new();
         };
         let (member, mut found) = (machine.member(self.members), Vec::new());
-        let level = health.as_ref().map_or(SERVING_LEVEL, |it| it.feature_level);
-        if level < self.level {
+        if let Some(level) = health.as_ref().map(|it| it.feature_level).filter(|it| *it < self.level) {
             let cause = format!(
                 "its program supports feature level {level}, and the cluster is at {}",
                 self.level

@@ -7,7 +7,6 @@ use tokio::time::Instant;
 use super::registry::{Machine, Registry};
 use crate::{host::Host, raft::Member};
 use drigs_client::api::machines::{MachineReport, UpgradeOrder};
-use drigs_core::level::REBUILDS_LEVEL;
 use drigs_core::model::contest::{Counts, excess};
 use drigs_core::model::{LabChange, LabProgram, Lineage, MachineRecord, Problem};
 use drigs_core::state::State;
@@ -72,7 +71,7 @@ pub fn work(
     replaces: Counts,
     is_clock_wrong: bool,
 ) -> Option<LabChange> {
-    let lab = (state.counters.feature_level >= REBUILDS_LEVEL).then_some(&state.counters.lab)?;
+    let lab = &state.counters.lab;
     if is_clock_wrong && (lab.work.is_dated || lab.work.rebuilt_at.is_some()) {
         return Some(LabChange::DistrustTimes);
     }

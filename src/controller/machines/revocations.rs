@@ -10,7 +10,6 @@ use drigs_client::api::{
     machines::{MachineHealth, files},
 };
 use drigs_client::durable;
-use drigs_core::level::REBUILDS_LEVEL;
 use drigs_core::model::{LabChange, Problem, ProblemKind, revocations::Revocations};
 use drigs_core::state::{Command, State};
 
@@ -22,8 +21,7 @@ pub async fn exchange(
     health: &MachineHealth,
 ) -> Result<Option<Revocations>, ApiError> {
     let Some(digest) = health.revocations_digest else { return Ok(None) };
-    let is_supported = replica.raft.read(|state| state.counters.feature_level >= REBUILDS_LEVEL);
-    if let Some(theirs) = health.revocations.as_ref().filter(|_| is_supported)
+    if let Some(theirs) = &health.revocations
         && let Some(mut all) = unless_equal(&replica.raft, digest)
     {
         let before = all.digest();

@@ -21,7 +21,6 @@ use drigs_client::api::{
     ApiError, ErrorKind, SecretValue,
     notify::{DestinationView, printable_name},
 };
-use drigs_core::level::SHARED_CLUSTER_LEVEL;
 use drigs_core::model::{
     DestinationSettings, EncryptedUrl, JobSpec, Notification, NotificationEvent, NotifyChange,
     UserName, check_address,
@@ -67,7 +66,6 @@ impl Notifications {
     ) -> Result<(), ApiError> {
         settings.check(&name).map_err(invalid)?;
         let server = transport::check_url(&url, &settings).map_err(invalid)?;
-        self.replica.require_level(SHARED_CLUSTER_LEVEL).await?;
         let (key_id, ciphertext) = self.secrets.encrypt(&transport::secret_id(&name), &url).await?;
         let url = EncryptedUrl { server, key_id, ciphertext };
         self.propose(NotifyChange::Put { name, settings, url }).await
@@ -130,20 +128,13 @@ impl Notifications {
 /// The notifications are required, and the cluster cannot send them.
 pub async fn check_submission(
     replica: &Replica,
-    spec: &mut JobSpec,
+    spec: &JobSpec,
     user: &UserName,
 ) -> Result<Option<String>, ApiError> {
     let Some(notify) = &spec.notify else { return Ok(None) };
     let optional = notify.optional;
     replica.read_barrier().await?;
-    let error = match replica.require_level(SHARED_CLUSTER_LEVEL).await {
-        Ok(()) => replica.raft.read(|state| state.notify_problem(notify, user)).map(invalid),
-        Err(error) if error.kind == ErrorKind::Conflict => {
-            spec.notify = None;
-            Some(error)
-        }
-        Err(error) => return Err(error),
-    };
+    let error = replica.raft.read(|state| state.notify_problem(notify, user)).map(invalid);
     match error {
         Some(error) if optional => Ok(Some(format!("notifications will be missing: {error}"))),
         Some(error) => Err(error),

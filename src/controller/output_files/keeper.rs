@@ -23,7 +23,7 @@ use drigs_client::api::{
     stream::{StreamRequest, StreamTarget},
 };
 use drigs_client::blob::{self, Tree, output::Manifest};
-use drigs_core::model::{BlobKey, BlobKind, BlobRef, Capabilities, Collect as _, TaskId, UserName};
+use drigs_core::model::{BlobKey, BlobKind, BlobRef, Collect as _, TaskId, UserName};
 use drigs_core::state::Rejection;
 
 /// Maximum number of uploads of one user at a time, and of the tasks of one job that are handled at a time.
@@ -202,9 +202,6 @@ impl Keeper {
             None => Err(Obstacle::Gone(format!("worker {name} was removed"))),
             Some((_, it)) if !it.is_connected() => {
                 Err(Obstacle::Temporary(format!("worker {name} is not connected")))
-            }
-            Some((_, it)) if !it.capabilities.contains(Capabilities::OUTPUT_FILES) => {
-                Err(Obstacle::Temporary(format!("worker {name} needs an upgrade to send them")))
             }
             Some(_) => Ok(()),
         })

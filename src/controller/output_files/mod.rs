@@ -24,7 +24,6 @@ use drigs_client::api::{
     ApiError,
     output_files::{OutputFilter, OutputReport, StoreProgress, StoreRequest},
 };
-use drigs_core::level::OUTPUT_FILES_LEVEL;
 
 /// How often the leader looks for jobs that have begun to wait for output files.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -47,7 +46,6 @@ impl OutputFiles {
     }
 
     pub async fn request(&self, request: StoreRequest) -> Result<StoreProgress, ApiError> {
-        self.keeper.replica.require_level(OUTPUT_FILES_LEVEL).await?;
         self.requests.poll(&self.keeper, request).await
     }
 

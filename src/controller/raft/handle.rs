@@ -28,6 +28,7 @@ use crate::raft::{
 use crate::store::{self, EventBuffer};
 use drigs_client::api::{ClusterView, Position};
 use drigs_client::rpc::proto::{ProbeRequest, peer_server::PeerServer};
+use drigs_core::level::FLOOR;
 use drigs_core::model::lineage::{Relation, relation};
 use drigs_core::state::{Command, Outcome, State};
 
@@ -42,9 +43,8 @@ pub struct Raft {
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay before a leader retries confirming its leadership for a linearizable read.
 const LINEARIZE_RETRY: Duration = Duration::from_millis(10);
-/// Number of times that a new cluster's leader asks the controllers which features they support. If one never answers, the
-/// cluster starts with newer features disabled.
-const INITIAL_PROBES: u32 = 3;
+/// Delay before a leader tries again to raise its cluster to the floor.
+const FLOOR_RETRY: Duration = Duration::from_millis(200);
 
 impl Raft {
     /// Opens the data directory and starts the replica. A new cluster is bootstrapped in the background.
@@ -284,26 +284,48 @@ impl Raft {
         &self.inner.history
     }
 
-    /// Raises a newly created cluster to the highest [feature level](drigs_core::level) that all members support. A new leader
-    /// calls this before it serves requests.
-    ///
-    /// Gives up after a few rounds, so that one unreachable member cannot block the cluster.
-    pub async fn raise_level_of_new_cluster(&self, fence: &Fence) {
-        for _ in 0..INITIAL_PROBES {
-            if !self.read(State::is_new_cluster) {
-                return;
+    /// Raises the cluster to at least the [`FLOOR`], which a leader must do before it serves. Returns `false` if its `term` ends first.
+    pub async fn reach_floor(&self, fence: &Fence, term: u64) -> bool {
+        while self.is_below_floor() {
+            let now = self.leadership().borrow().clone();
+            if !now.is_me || now.term != term {
+                return false;
             }
-            let Some(level) = self.next_feature_level().await else { continue };
-            let raise = vec![Command::RaiseFeatureLevel { level }];
-            if let Err(error) = self.propose_fenced(fence.clone(), raise).await {
-                tracing::warn!(level, %error, "cannot enable the latest DRIGS features on the new cluster yet; the leader will retry automatically");
+            let next = self.probe_levels().await;
+            let too_old = next.clone().err();
+            if std::mem::replace(&mut *self.inner.too_old.lock(), too_old.clone()) != too_old
+                && let Some(cause) = too_old
+            {
+                tracing::error!(%cause, "the cluster does not serve");
             }
+            if let Ok(Some(level)) = next {
+                let raise = vec![Command::RaiseFeatureLevel { level }];
+                match self.propose_fenced(fence.clone(), raise).await {
+                    Ok(_) => continue,
+                    Err(error) => tracing::warn!(level, %error, "cannot raise the feature level; retrying"),
+                }
+            }
+            tokio::time::sleep(FLOOR_RETRY).await;
         }
+        true
     }
 
-    /// Returns the highest [feature level](drigs_core::level) that all members support. Returns `None` if the cluster is already at
-    /// that level or a member is unreachable.
+    pub fn is_below_floor(&self) -> bool {
+        self.read(|state| state.counters.feature_level < FLOOR)
+    }
+
+    /// Returns the error message for a call to a leader that has not reached the floor.
+    pub fn why_below_floor(&self) -> String {
+        let too_old = self.inner.too_old.lock();
+        too_old.as_ref().map_or_else(|| "the cluster is still starting".into(), ToString::to_string)
+    }
+
+    /// Returns the [feature level](drigs_core::level) to which the cluster can be raised now.
     pub async fn next_feature_level(&self) -> Option<u32> {
+        self.probe_levels().await.unwrap_or(None)
+    }
+
+    async fn probe_levels(&self) -> Result<Option<u32>, upgrade::TooOld> {
         let current = self.read(|state| state.counters.feature_level);
         upgrade::next_level(&self.inner.peers, current, self.inner.config.feature_level).await
     }
@@ -342,13 +364,9 @@ impl Raft {
             member.reachable = Some(member.id == self.id() || replies.contains_key(&member.id));
             let Some(found) = replies.remove(&member.id) else { continue };
             member.version = Some(found.version);
-            // Versions that do not report a feature level support level 1.
-            member.feature_level = Some(found.feature_level.max(1));
-            // Older versions do not report a state hash.
-            if !found.state_hash.is_empty() {
-                member.applied = Some(found.applied);
-                member.state_hash = Some(found.state_hash);
-            }
+            member.feature_level = Some(found.feature_level);
+            member.applied = Some(found.applied);
+            member.state_hash = Some(found.state_hash);
         }
         view.spares = self.read(|state| {
             state.machines.values().filter_map(|machine| machine.address.clone()).collect()

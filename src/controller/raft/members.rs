@@ -301,9 +301,8 @@ impl Members {
             "the controller to add already has data: start it with an empty data directory"
         );
         let level = self.shared.feature_level();
-        // Versions that do not report a feature level support level 1.
         anyhow::ensure!(
-            found.feature_level.max(1) >= level,
+            found.feature_level >= level,
             "the controller to add runs version {}, which is too old for this cluster (it supports feature level {}, but the cluster is at level {level}): upgrade it first",
             found.version,
             found.feature_level

@@ -42,6 +42,7 @@ use crate::raft::{
     removal_notifier,
     state_machine::{Core, Shared, StateMachine, addresses},
     status::{hex_hash, matched, voters},
+    upgrade::TooOld,
     watchdog::{self, Watched},
 };
 use crate::store::{self, DataDir, History};
@@ -57,6 +58,8 @@ pub struct Replica {
     pub history: History,
     /// The reason why this controller is still waiting to bootstrap or join a cluster, if any.
     pub bootstrap_blocker: watch::Receiver<Option<String>>,
+    /// The controller that last kept this one, as the leader, from reaching the floor.
+    pub(super) too_old: Mutex<Option<TooOld>>,
     pub proposer: Proposer,
     pub peers: Peers,
     pub(super) quorum_age: Mutex<QuorumAge>,
@@ -375,6 +378,7 @@ async fn start(
         members,
         alarm,
         leaving: CancellationToken::new(),
+        too_old: Mutex::default(),
         closed: AtomicBool::new(false),
         log,
         state_machine,

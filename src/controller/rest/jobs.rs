@@ -88,7 +88,7 @@ pub(super) async fn list(
         since: since.filter(|_| !query.active),
     };
     let page =
-        search::jobs(&*api, filter, query.search.as_deref(), Consistency::Linearizable).await?.page;
+        search::jobs(&*api, filter, query.search.as_deref(), Consistency::Linearizable).await?;
     let jobs = match query.spec.unwrap_or(true) {
         true => with_details(&api, page.jobs).await?,
         false => page.jobs.into_iter().map(Job::from).collect(),

@@ -117,7 +117,7 @@ pub(super) async fn change(
     if let Some(priority) = update.priority.filter(|priority| *priority > JobSpec::MAX_PRIORITY) {
         return Err(Problem::invalid(format!("priority {priority} is out of range: 0 to 1000000")));
     }
-    // Clusters below feature level 10 can change only the priority, with a job action.
+    // A change of the priority alone has its own action and event.
     if let Some(priority) = update.priority
         && update == (JobUpdate { priority: Some(priority), ..JobUpdate::default() })
     {

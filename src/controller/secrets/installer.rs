@@ -8,7 +8,6 @@ use tracing::{info, warn};
 use super::{key::Key, keyring::Keyring};
 use crate::calls::replica::{Replica, unavailable};
 use drigs_client::api::{ApiError, ErrorKind, write_key};
-use drigs_core::level::REMOTE_LEVEL;
 use drigs_core::model::SecretChange;
 use drigs_core::state::{Command, State};
 
@@ -83,7 +82,6 @@ impl KeyInstaller {
         candidate: &mut Option<Key>,
         replaces: Option<String>,
     ) -> Result<Key, ApiError> {
-        self.replica.require_level(REMOTE_LEVEL).await?;
         let key = candidate.get_or_insert_with(Key::generate).clone();
         self.keyring.replicate(&key).await?;
         let change = SecretChange::SetKey { id: key.id(), replaces };

@@ -11,7 +11,6 @@ use uuid::Uuid;
 use super::readings::Readings;
 use crate::leadership::traffic::Traffic;
 use crate::workers::failover::Observations;
-use drigs_core::level::WORKER_FAULTS_LEVEL;
 use drigs_core::model::{Collect as _, LostAfter, Millis, Silence, Timestamp, Worker, WorkerId};
 use drigs_core::scheduler::Countdown;
 use drigs_core::state::{Command, State};
@@ -108,10 +107,6 @@ impl Leases {
     /// and no worker may have registered with this leader yet.
     pub fn take_over(lease: Lease, state: &State, now: Timestamp) -> Self {
         let mut leases = Leases::new(lease, now);
-        // At earlier levels, a registration does not change the connection's number.
-        if state.counters.feature_level < WORKER_FAULTS_LEVEL {
-            return leases;
-        }
         let ago = |age: Millis| Timestamp(now.0.saturating_sub(age.0));
         let inherit = |(id, worker): (&WorkerId, &Worker)| {
             let Silence { length, version, fenced } = &worker.connection.silence;

@@ -13,10 +13,9 @@ use tokio::{
 
 use crate::raft::Raft;
 use drigs_client::rpc::session::{ControllerMessage, PathQuery, PathReport};
-use drigs_core::level::EXACT_RESULTS_LEVEL;
 use drigs_core::model::submit_context::{NEEDS_DIRECTORY, SHELL_VARIABLES};
 use drigs_core::model::{
-    Capabilities, Collect as _, DirectoryId, DirectoryMatch, HostPaths, IndexSet, JobSpec,
+    Collect as _, DirectoryId, DirectoryMatch, HostPaths, IndexSet, JobSpec,
     MissingPaths, ShellVariables, UserName, WorkerId, is_default,
 };
 use drigs_core::scheduler::directory::{self, PathAnswer};
@@ -116,10 +115,7 @@ impl PathQueries {
         send: SendFn<'_>,
     ) -> Preference {
         let question = raft.read(|state| Question::new(state, user, spec));
-        let has_choice = |state: &State| {
-            state.counters.feature_level >= EXACT_RESULTS_LEVEL
-                && state.workers.keys().nth(1).is_some()
-        };
+        let has_choice = |state: &State| state.workers.keys().nth(1).is_some();
         // A rerun has those of its original.
         spec.env.remove(NEEDS_DIRECTORY);
         if question.directory.is_none() {
@@ -156,7 +152,7 @@ impl PathQueries {
         question: &Question,
         send: SendFn<'_>,
     ) -> BTreeMap<WorkerId, PathAnswer> {
-        let reports = self.ask(question, &|| raft.read(capable_workers), send).await;
+        let reports = self.ask(question, &|| raft.read(connected_workers), send).await;
         let answer = |it: PathReport| PathAnswer {
             missing: it.missing.unwrap_or(EVERYTHING),
             directory: it.directory,
@@ -168,7 +164,7 @@ impl PathQueries {
     pub async fn accounts(&self, raft: &Raft, user: &UserName, send: SendFn<'_>) -> Vec<String> {
         let question =
             Question { user: user.clone(), paths: HostPaths::default(), directory: None };
-        let reports = self.ask(&question, &|| raft.read(capable_workers), send).await;
+        let reports = self.ask(&question, &|| raft.read(connected_workers), send).await;
         let found = reports.iter().filter(|(_, it)| it.has_account);
         raft.read(|state| {
             found.filter_map(|(id, _)| Some(state.workers.get(id)?.name.to_string())).collect()
@@ -266,18 +262,15 @@ impl Recent {
 /// Prefers the workers that lack the fewest paths.
 fn by_paths(state: &State, spec: &JobSpec, answers: &BTreeMap<WorkerId, PathAnswer>) -> Preference {
     let lacks = |id: WorkerId| (id, answers.get(&id).map_or(EVERYTHING, |it| it.missing));
-    let missing = capable_workers(state).into_iter().map(lacks).into_map();
+    let missing = connected_workers(state).into_iter().map(lacks).into_map();
     let mut essential = missing.clone();
     essential.values_mut().for_each(|it| it.cached_datasets = 0);
     let [preferred, fallback] = [&missing, &essential].map(|it| preferred_workers(state, spec, it));
     Preference { fallback: (fallback != preferred).then_some(fallback), preferred, warning: None }
 }
 
-fn capable_workers(state: &State) -> Vec<WorkerId> {
-    let capable = state.workers.iter().filter(|(_, worker)| {
-        worker.is_connected() && worker.capabilities.contains(Capabilities::EXACT_RESULTS)
-    });
-    capable.map(|(id, _)| *id).collect()
+fn connected_workers(state: &State) -> Vec<WorkerId> {
+    state.workers.iter().filter(|(_, worker)| worker.is_connected()).map(|(id, _)| *id).collect()
 }
 
 #[cfg(test)]

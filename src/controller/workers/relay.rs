@@ -32,8 +32,7 @@ use drigs_client::rpc::{
     dialer::Dialer,
     stream::{Offer, client, server::StreamHandler},
 };
-use drigs_core::level::REMOTE_LEVEL;
-use drigs_core::model::{Capabilities, Part, PartStatus, Role, UserName};
+use drigs_core::model::{Part, PartStatus, Role, UserName};
 use drigs_core::state::State;
 
 /// Relays byte streams between clients and running attempts through this controller. Clones share their state.
@@ -168,10 +167,7 @@ impl Relay {
         members.remove(&self.raft.id());
         peers.set_members(members.into_values().collect());
         match client::forward(peers, request.clone()).await {
-            // A controller of an older version answers `Invalid`.
-            Err(error) if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Invalid) => {
-                Ok(None)
-            }
+            Err(error) if error.kind == ErrorKind::Unavailable => Ok(None),
             result => result.map(Some),
         }
     }
@@ -291,18 +287,7 @@ fn action(target: &StreamTarget) -> &'static str {
 
 /// Explains why no controller could get a stream from `worker`.
 fn not_connected(state: &State, worker: Uuid) -> ApiError {
-    let level = state.counters.feature_level;
     let (kind, message) = match state.worker_of(worker) {
-        _ if level < REMOTE_LEVEL => (
-            ErrorKind::Conflict,
-            format!(
-                "connecting to a job needs feature level {REMOTE_LEVEL}, and the cluster is at {level}: upgrade all controllers and the job's worker"
-            ),
-        ),
-        Some((_, worker)) if !worker.capabilities.contains(Capabilities::STREAMS) => (
-            ErrorKind::Conflict,
-            format!("worker {} is too old for connections to its jobs: upgrade it", worker.name),
-        ),
         Some((_, worker)) => (
             ErrorKind::Unavailable,
             format!("the job's worker {} is not responding; see `drigs workers`", worker.name),

@@ -386,7 +386,7 @@ fn registration((number, machine): (u128, &Machine)) -> RegisterWorker {
         lease: None,
         topology: None,
         leaves_at: None,
-        capabilities: Capabilities::NONE,
+        capabilities: Capabilities::ALL,
     }
 }
 

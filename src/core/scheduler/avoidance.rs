@@ -4,10 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    level::COORDINATED_GANGS,
     model::{
-        BlobKind, Capabilities, Collect as _, CudaCode, GpuRequest, IndexSet, Job, JobId, JobSpec,
-        MissingPaths, Part, Slice, TaskId, Timestamp, Worker, WorkerId, WorkerName,
+        Collect as _, CudaCode, GpuRequest, IndexSet, Job, JobId, JobSpec,
+        MissingPaths, Part, Slice, TaskId, Timestamp, WorkerId, WorkerName,
     },
     scheduler::{
         View,
@@ -29,7 +28,6 @@ const FAILS_QUICKLY: &str =
 const ON_TRIAL: &str = "tried with one task at a time, because several like this one failed there quickly; `drigs release JOB` ends that";
 const NOT_PREFERRED: &str = "not known to have the job's directory and Python environment";
 const LACKS_DIRECTORY: &str = "not known to have the submitter's directory and Python environment";
-const TOO_OLD: &str = "too old to restore a checkpoint of several nodes";
 const LACKS_DATA: &str = "not known to have the job's datasets";
 
 /// Returns the requirements of a submitted job, including the workers that it avoids.
@@ -38,41 +36,9 @@ pub(super) fn job_class(state: &State, id: JobId, job: &Job, now: Timestamp) -> 
     JobClass { avoided, gpus, user: Some(job.user.clone()), ..JobClass::new(state, &job.spec) }
 }
 
-/// Returns the workers and GPUs that a job does not use.
-pub(super) fn restrictions(
-    state: &State,
-    id: JobId,
-    job: &Job,
-    now: Timestamp,
-) -> (Avoided, GpuFilter) {
-    let (mut avoided, gpus) = preferences(state, id, job, now);
-    let too_old = too_old_to_restore(state, id, job);
-    // Preferences could leave the job only those workers.
-    if !too_old.is_empty() {
-        avoided.retain(|_, reason| [REFUSED, LACKS_DIRECTORY].contains(reason));
-        avoided.extend(too_old.into_iter().map(|it| (it.name.clone(), TOO_OLD)));
-    }
-    (avoided, gpus)
-}
-
-/// Returns the workers that cannot restore a task of the job, because its checkpoint has the files of several nodes.
-pub(super) fn too_old_to_restore<'a>(state: &'a State, id: JobId, job: &Job) -> Vec<&'a Worker> {
-    let tasks = || state.blobs_of(id, Some(BlobKind::Checkpoint)).map(|(key, _)| key.task);
-    if !job.spec.remote().checkpoint_sync
-        || state.counters.feature_level < COORDINATED_GANGS
-        || tasks().nth(1).is_none()
-    {
-        return Vec::new();
-    }
-    let old = state.workers.values().filter(|it| !it.capabilities.contains(Capabilities::GANGS));
-    let old = Vec::from_iter(old);
-    let has_several = || tasks().zip(tasks().skip(1)).any(|(task, next)| task == next);
-    if !old.is_empty() && has_several() { old } else { Vec::new() }
-}
-
 /// Returns the workers and GPUs that a job avoids. Each step applies only if the job can still run after it. A job that
 /// [is exhausted](is_exhausted) ignores its refusals, so that its next attempt either finds a repaired worker or fails.
-fn preferences(state: &State, id: JobId, job: &Job, now: Timestamp) -> (Avoided, GpuFilter) {
+pub(super) fn restrictions(state: &State, id: JobId, job: &Job, now: Timestamp) -> (Avoided, GpuFilter) {
     let takes_any =
         matches!(job.spec.request.gpus, GpuRequest { count: 1.., model: None, memory: None, .. });
     let small = small_size(state).filter(|_| takes_any);

@@ -11,7 +11,6 @@ use crate::model::{
     UserName, Worker, WorkerId, WorkerName, is_default,
 };
 use crate::{
-    level::COORDINATED_GANGS,
     scheduler::{gpu_choice::GpuFilter, lending::Borrowing},
     state::State,
 };
@@ -38,7 +37,7 @@ pub(super) struct JobClass {
     /// Whether the job is a distributed job whose ranks run in containers.
     pub containerized: bool,
     pub labels: BTreeMap<String, String>,
-    /// The features that the worker's version must support.
+    /// The features and programs that the worker must have.
     pub capabilities: Capabilities,
     /// Names of the workers that the job's queue may use. Empty means all workers.
     pub queue_workers: BTreeSet<WorkerName>,
@@ -61,8 +60,6 @@ pub(super) struct NodeRequest {
     /// Whether the job takes all of the worker's CPUs.
     pub exclusive: bool,
     pub all_memory: bool,
-    /// The features that its workers must support if the job has several.
-    pub gang_capabilities: Capabilities,
 }
 
 impl Deref for NodeRequest {
@@ -82,7 +79,7 @@ impl ClassId {
         let mut hasher = DefaultHasher::new();
         (&spec.request, spec.layout, spec.backend, containerized(spec), &spec.labels)
             .hash(&mut hasher);
-        let capabilities = spec.placement_capabilities() | gang_capabilities(state, spec);
+        let capabilities = spec.placement_capabilities();
         if capabilities != Capabilities::NONE {
             capabilities.hash(&mut hasher);
         }
@@ -118,15 +115,14 @@ impl JobClass {
     pub fn new(state: &State, spec: &JobSpec) -> Self {
         let requirements = spec.batch().nodes.clone();
         let NodeRequirements { exclusive, all_memory, .. } = requirements;
-        let (minimum, gang_capabilities) = (spec.request.clone(), gang_capabilities(state, spec));
         JobClass {
-            request: NodeRequest { minimum, exclusive, all_memory, gang_capabilities },
+            request: NodeRequest { minimum: spec.request.clone(), exclusive, all_memory },
             requirements,
             layout: spec.layout,
             backend: spec.backend,
             containerized: containerized(spec),
             labels: spec.labels.clone(),
-            capabilities: capabilities(state, spec),
+            capabilities: spec.placement_capabilities(),
             queue_workers: state.queue_limits(&spec.queue).workers.clone(),
             excluded: spec.constraints().exclude.clone(),
             avoided: Avoided::new(),
@@ -146,17 +142,9 @@ impl JobClass {
             && self.min_cuda == spec.required_cuda()
             && (self.backend, self.containerized) == (spec.backend, containerized(spec))
             && self.labels == spec.labels
-            && self.capabilities == capabilities(state, spec)
-            && self.request.gang_capabilities == gang_capabilities(state, spec)
+            && self.capabilities == spec.placement_capabilities()
             && self.queue_workers == state.queue_limits(&spec.queue).workers
             && self.excluded == spec.constraints().exclude
-    }
-
-    /// Returns the class as if all workers supported [coordinated](crate::model::Attempt::is_coordinated) attempts.
-    pub fn without_coordination(mut self) -> JobClass {
-        self.capabilities = self.capabilities.without(Capabilities::GANGS);
-        self.request.gang_capabilities = Capabilities::NONE;
-        self
     }
 
     pub fn is_cleanup(&self) -> bool {
@@ -306,21 +294,6 @@ impl JobClass {
 /// counts as memory up to this amount, because it may name a GPU's advertised size, which is larger.
 pub(super) fn unified_memory(worker: &Worker) -> Bytes {
     if worker.has_unified_memory() { worker.memory } else { Bytes(0) }
-}
-
-/// Returns the features that every worker of the job must support.
-fn capabilities(state: &State, spec: &JobSpec) -> Capabilities {
-    match spec.nodes() {
-        0 | 1 => spec.placement_capabilities(),
-        _ => spec.placement_capabilities() | gang_capabilities(state, spec),
-    }
-}
-
-fn gang_capabilities(state: &State, spec: &JobSpec) -> Capabilities {
-    let is_needed = (spec.nodes() > 1 || spec.layout == Layout::Anywhere)
-        && state.counters.feature_level >= COORDINATED_GANGS
-        && spec.needs_coordination();
-    if is_needed { Capabilities::GANGS } else { Capabilities::NONE }
 }
 
 fn containerized(spec: &JobSpec) -> bool {

@@ -22,7 +22,6 @@ use super::{
     time_window::TimeWindow,
 };
 use crate::{
-    level::STAGES_LEVEL,
     model::{
         AttemptId, Deadline, Job, JobId, Millis, Placement, QueueOrder, Slice, TaskId, Timestamp,
         WorkerId,
@@ -126,7 +125,6 @@ impl<'a> Context<'a> {
         held.early_lender == Some(lender)
             && !(held.lender.is_some() && self.reclaims_loans())
             && !self.stopping.contains(&held.attempt)
-            && self.state.counters.feature_level >= STAGES_LEVEL
     }
 
     /// Whether the policy orders jobs by their expected remaining GPU time instead of by priority.

@@ -121,9 +121,7 @@ pub(super) fn spread_gpus(
     }
     let mut networks: BTreeMap<&str, Vec<(Slot, Capacity, GpuSet)>> = BTreeMap::new();
     for (slot, capacity, eligible) in capacities {
-        let worker = state.workers.get(&capacity.id);
-        let worker = worker.filter(|it| it.capabilities.contains(request.gang_capabilities));
-        let Some(network) = worker.and_then(network) else { continue };
+        let Some(network) = state.workers.get(&capacity.id).and_then(network) else { continue };
         let usable = capacity.usable(request, eligible);
         networks.entry(network).or_default().push((slot, capacity, usable));
     }

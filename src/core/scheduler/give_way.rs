@@ -6,14 +6,13 @@
 
 use super::{backfill::Reservation, context::Context, preemption::is_preemptible};
 use crate::{
-    level::STAGES_LEVEL,
     model::{AttemptId, AttemptStage, Collect as _, Timestamp, WorkerId},
 };
 
 /// Stops the attempts that would still hold a worker when it is reserved for other users, if they give way or are preemptible.
 pub(super) fn to_reserved_workers(cx: &mut Context) {
     let (state, now) = (cx.state, cx.view.now);
-    if state.rules().bookings.is_empty() || state.counters.feature_level < STAGES_LEVEL {
+    if state.rules().bookings.is_empty() {
         return;
     }
     let reserved = state.rules().bookings.values().flat_map(|it| &it.workers).copied().into_set();

@@ -7,7 +7,7 @@
 use super::{Planner, Scenario, View, lending::is_short, order::priority};
 use crate::{
     model::{
-        AttemptId, Capabilities, DatasetSource, EndReason, Ending, Job, PartStatus, Placement,
+        AttemptId, DatasetSource, EndReason, Ending, Job, PartStatus, Placement,
         Slice, StateSet, TaskState, WorkerId,
     },
     state::{Command, State, Target},
@@ -53,8 +53,7 @@ pub fn requeue(state: &State, id: AttemptId, ending: &Ending) -> Option<Command>
         states: StateSet::from(vec![TaskState::Scheduled]),
     };
     let is_handover = ending.reason == EndReason::Preempted
-        && !has_run
-        && state.counters.feature_level >= crate::level::OVERLAP_LEVEL;
+        && !has_run;
     (is_handover && unstarted(state, id).is_some()).then_some(command)
 }
 
@@ -84,13 +83,9 @@ fn successors(
     state.apply(requeue(&state, attempt, &ending)?).ok()?;
     state.apply(Command::EndPart { attempt, worker, epoch, ending }).ok()?;
 
-    // This copy of the state lacks the checkpoints, of which some need a newer worker.
-    let restores_any = state.counters.feature_level < crate::level::COORDINATED_GANGS
-        || state.workers.get(&worker)?.capabilities.contains(Capabilities::GANGS);
     // A long job on some of the GPUs would leave the others reserved and idle.
     let suits = |state: &State, job: &Job| {
         !datasets.delays(job)
-            && (restores_any || !job.spec.remote().checkpoint_sync)
             && matches!(datasets.missing(job), (bytes, false) if bytes <= download / 2)
             && priority(state, job) >= rank
             && (job.spec.request.gpus.count as usize >= gpus.len() || is_short(job.spec.time_limit))

@@ -18,9 +18,9 @@ use crate::{
 };
 
 /// Returns why the registered workers could not run the job even if idle and healthy. Returns `None` if they could, or if no
-/// worker is registered. A job that only needs newer workers for its nodes to be coordinated waits for them.
+/// worker is registered.
 pub fn infeasible(state: &State, spec: &JobSpec) -> Option<String> {
-    infeasible_class(state, &JobClass::new(state, spec).without_coordination())
+    infeasible_class(state, &JobClass::new(state, spec))
 }
 
 /// Returns a message if the job alone exceeds the GPU quota of its queue or user.

@@ -5,7 +5,6 @@
 
 use super::quota::gpu_quotas;
 use crate::{
-    level::LENDING_LEVEL,
     model::{Job, JobSpec, Millis, QueueName, Timestamp, UserName},
     state::State,
 };
@@ -29,7 +28,7 @@ impl Terms {
         now: Timestamp,
     ) -> Terms {
         let shares_quota = shares_quota(state, lender, &job.spec.queue, &job.user);
-        if state.counters.feature_level < LENDING_LEVEL || shares_quota || !stops_in_time(&job.spec)
+        if shares_quota || !stops_in_time(&job.spec)
         {
             return Terms::default();
         }

@@ -33,8 +33,6 @@ use crate::{
 pub struct Planner {
     bookmark: Option<Bookmark>,
     policy: Policy,
-    /// The feature level that the classes of the waiting jobs reflect.
-    level: u32,
     subqueues: Subqueues,
     pub(super) fleet: Fleet,
     classes: ClassCache,
@@ -87,7 +85,6 @@ impl Planner {
         let forecast = self.scorer.forecast.as_ref().map(Forecast::fork);
         Planner {
             policy: self.policy,
-            level: self.level,
             estimator: self.estimator.clone(),
             scorer: Scorer { placement: self.scorer.placement, forecast },
             preemptors: self.preemptors.clone(),
@@ -168,7 +165,6 @@ impl Planner {
         let touched = self.bookmark.as_ref().and_then(|bookmark| state.touched_since(bookmark));
         let is_stale = self.estimator.as_ref().is_some_and(|estimator| estimator.is_stale(state));
         let is_valid = self.policy == state.policy()
-            && self.level == state.counters.feature_level
             && self
                 .fleet
                 .view()
@@ -221,7 +217,6 @@ impl Planner {
         *self = Planner {
             preemptors: std::mem::take(&mut self.preemptors),
             policy: state.policy(),
-            level: state.counters.feature_level,
             scorer: Scorer { placement: state.policy().placement, forecast: None },
             ..Planner::default()
         };

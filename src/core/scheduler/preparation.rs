@@ -4,9 +4,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use super::class::JobClass;
 use crate::{
-    level::OVERLAP_LEVEL,
     model::{
-        Assignment, AttemptId, Backend, BlobKind, Bytes, Capabilities, Container, DatasetSource,
+        Assignment, AttemptId, Backend, BlobKind, Bytes, Container, DatasetSource,
         DatasetUse, IdleGpuRule, InputTree, Job, JobId, JobSpec, MilliCpus, Millis, Slice, TaskId,
         Timestamp, Worker, WorkerId,
         submit_context::{RESOLVED_AT_START, SUBMIT_DIR},
@@ -37,10 +36,7 @@ pub fn permitted(state: &State, id: JobId, worker: WorkerId) -> Option<&Job> {
     let waits =
         job.hold.is_none() && (!job.queued.is_empty() || state.requeued_of(id).next().is_some());
     let may_get = || waits && row.is_ready() && JobClass::new(state, &job.spec).admits(row);
-    let is_supported = state.counters.feature_level >= OVERLAP_LEVEL
-        && row.capabilities.contains(Capabilities::PREPARATION);
-    (is_supported && is_useful(&job.spec) && (has_task(state, id, worker) || may_get()))
-        .then_some(job)
+    (is_useful(&job.spec) && (has_task(state, id, worker) || may_get())).then_some(job)
 }
 
 /// Returns the preparations for the forecast `next`. Those of `old` stay while they are [`permitted`], so that neither a changed

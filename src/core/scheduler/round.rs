@@ -24,7 +24,6 @@ use super::{
     subqueue::{Owner, Subqueue, WaitState, max_running},
     traversal::{Progress, Traversal, Waits},
 };
-use crate::level::STAGES_LEVEL;
 use crate::model::{
     Backend, Deadline, JobId, JobSpec, Layout, Millis, Slice, TaskId, TaskStatus, WaitReason,
 };
@@ -285,7 +284,6 @@ impl<'a> Round<'a> {
     fn overtaken(&self, candidate: &Candidate<'a>, task: TaskId, parts: &Parts) -> Option<JobId> {
         let reservation = self.backfill.as_ref().filter(|it| it.job != candidate.id)?;
         let can_be_late = candidate.job.spec.has_lead_time()
-            && self.cx.state.counters.feature_level >= STAGES_LEVEL
             && !ignores_backfill(&self.cx, candidate, task);
         let is_reserved =
             |(slot, resources): &(Slot, Resources)| !reservation.permits(*slot, resources, None);

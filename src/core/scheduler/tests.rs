@@ -59,7 +59,6 @@ fn show_start(explanation: &Explanation) -> Option<String> {
     })
 }
 
-#[derive(Default)]
 struct Fixture {
     world: World,
     disconnected: Vec<WorkerId>,
@@ -69,6 +68,24 @@ struct Fixture {
     vram: BTreeMap<GpuUuid, MeasuredVram>,
     memory: BTreeMap<WorkerId, super::MeasuredMemory>,
     planner: RefCell<Planner>,
+}
+
+impl Default for Fixture {
+    /// Starts at the highest feature level, because the scheduler never runs below the floor.
+    fn default() -> Self {
+        let mut world = World::default();
+        world.run(&format!("level {}", crate::level::FEATURE_LEVEL));
+        Fixture {
+            world,
+            disconnected: Vec::new(),
+            unhealthy: BTreeMap::new(),
+            low_disk: BTreeMap::new(),
+            full_for: BTreeMap::new(),
+            vram: BTreeMap::new(),
+            memory: BTreeMap::new(),
+            planner: RefCell::default(),
+        }
+    }
 }
 
 impl Fixture {

@@ -5,18 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::level::{
-    BATCH_LEVEL, CANCEL_BY_STATE, CHECKPOINT_SIGNALS, CLOCK_RESET_LEVEL, CONTAINER_OPTIONS,
-    ENVIRONMENTS_LEVEL, EXACT_RESULTS_LEVEL, EXPIRY_EVENTS, GANGS, LAB_LEVEL, OOM_CAUSES,
-    OVERLAP_LEVEL, PROJECTS_LEVEL, PROTECTION_LEVEL, REBUILDS_LEVEL, REMOTE_LEVEL,
-    RESTRICTED_QUEUES, RESUME_AND_GRANTS, RULES, SERVING_LEVEL, SHARED_CLUSTER_LEVEL, STAGES_LEVEL,
-    SUBMODULES_LEVEL, TOKENS, USABLE_GPUS_LEVEL, WEBHOOK_FORMATS, WORKER_FAULTS_LEVEL, WRITE_KEYS,
-};
+use crate::level::FLOOR;
 use crate::model::{
     AttemptId, AttemptStage, Backend, BlobChange, Bytes, Capabilities, DatasetChange, Ending,
-    Epoch, Gpu, IdempotencyKey, IndexSet, JobId, JobSpec, JobUpdate, LabChange, Launcher,
-    MilliCpus, Millis, NotifyChange, Placement, Queue, QueueName, RetryCause, RuleChange,
-    SecretChange, Setting, Silence, StateSet, TaskId, Timestamp, TokenChange, UserName, WorkerId,
+    Epoch, Gpu, IdempotencyKey, IndexSet, JobId, JobSpec, JobUpdate, LabChange,
+    MilliCpus, Millis, NotifyChange, Placement, Queue, QueueName, RuleChange,
+    SecretChange, Silence, StateSet, TaskId, Timestamp, TokenChange, UserName, WorkerId,
     WorkerName, topology::Topology,
 };
 
@@ -330,7 +324,7 @@ pub struct RegisterWorker {
     /// How long the worker can go without contact before it counts as unreachable. The leader fills this in if the cluster's
     /// [feature level](crate::level) is at least 3.
     pub lease: Option<Millis>,
-    /// The links between the worker's GPUs. Cleared in clusters below feature level 3, which do not support this field.
+    /// The links between the worker's GPUs.
     pub topology: Option<Topology>,
     pub leaves_at: Option<Timestamp>,
     /// The optional features that the worker's version supports.
@@ -338,155 +332,22 @@ pub struct RegisterWorker {
     pub capabilities: Capabilities,
 }
 
-impl RegisterWorker {
-    /// Returns the worker's registration without the fields that a cluster at feature level `level` cannot store yet: the GPU
-    /// topology, the announced shutdown time and the capabilities.
-    pub fn for_level(mut self, level: u32) -> Self {
-        if level < REMOTE_LEVEL {
-            self.capabilities = Capabilities::NONE;
-        }
-        match level >= RULES {
-            true => self,
-            false => RegisterWorker { topology: None, leaves_at: None, ..self },
-        }
-    }
-}
-
 impl Command {
     pub fn is_submission(&self) -> bool {
         matches!(self, Command::SubmitJob(_) | Command::SubmitJobWithFiles { .. })
     }
 
-    /// Returns the minimum cluster [feature level](crate::level) at which the command can be proposed.
+    /// Returns the lowest [feature level](crate::level) at which the command can be proposed. Every command or field that a level
+    /// above the floor adds must be listed here, or older replicas would drop it and diverge.
     pub fn level(&self) -> u32 {
         match self {
             Command::Once { command, .. } => command.level(),
             Command::Keyed { commands, .. } => {
-                commands.iter().map(Command::level).fold(WRITE_KEYS, u32::max)
+                commands.iter().map(Command::level).fold(FLOOR, u32::max)
             }
-            Command::SetTimeBack { .. } => CLOCK_RESET_LEVEL,
-            Command::ChangeLab(
-                LabChange::Supersede { .. } | LabChange::DistrustTimes | LabChange::Revoke(_),
-            ) => REBUILDS_LEVEL,
-            Command::ChangeLab(_) => LAB_LEVEL,
-            Command::ChangeRules(RuleChange::Set(
-                Setting::WithholdGpu { .. } | Setting::CudaCheck(_),
-            )) => USABLE_GPUS_LEVEL,
-            Command::RemoveUser { .. }
-            | Command::ChangeRules(RuleChange::Set(
-                Setting::Protection(_) | Setting::ReleaseModel(_),
-            )) => PROTECTION_LEVEL,
-            Command::RecordWarning { .. } => EXACT_RESULTS_LEVEL,
-            Command::ChangeDatasets(_) | Command::EndDataWait { .. } => PROJECTS_LEVEL,
-            Command::SetAsleep { .. } | Command::StopAsleep { .. } => SERVING_LEVEL,
-            Command::SubmitJob(submission) | Command::SubmitJobWithFiles { submission, .. }
-                if !submission.preferred.is_empty() =>
-            {
-                spec_level(&submission.spec).max(EXACT_RESULTS_LEVEL)
-            }
-            Command::SubmitJob(submission) => spec_level(&submission.spec),
-            Command::ChangeNotifications(NotifyChange::Put { settings, .. })
-                if settings.format.is_some() =>
-            {
-                WEBHOOK_FORMATS
-            }
-            Command::SetRenewers { .. }
-            | Command::ChangeNotifications(_)
-            | Command::ChangeRules(RuleChange::Set(Setting::Failover { .. })) => {
-                SHARED_CLUSTER_LEVEL
-            }
-            Command::SubmitJobWithFiles { submission, .. } => {
-                spec_level(&submission.spec).max(REMOTE_LEVEL)
-            }
-            Command::ChangeBlobs(change) if change.is_about_output_files() => {
-                crate::level::OUTPUT_FILES_LEVEL
-            }
-            Command::ChangeBlobs(BlobChange::CommitPart(_) | BlobChange::CommitGang(_)) => {
-                crate::level::COORDINATED_GANGS
-            }
-            Command::SetCapabilities { .. }
-            | Command::ChangeBlobs(_)
-            | Command::ChangeSecrets(_)
-            | Command::ChangeRules(RuleChange::Set(_)) => REMOTE_LEVEL,
-            Command::RegisterWorker(it) if it.capabilities != Capabilities::NONE => REMOTE_LEVEL,
-            Command::ChangeRules(RuleChange::Policy(it)) if it.has_fair_share_settings() => {
-                SHARED_CLUSTER_LEVEL
-            }
-            Command::DropRunLease { .. }
-            | Command::ReinstateAttempt { .. }
-            | Command::RecordSilence { .. } => WORKER_FAULTS_LEVEL,
-            Command::ReleasePart { .. } => OVERLAP_LEVEL,
-            Command::SetStage { .. } | Command::RecordDeletion { .. } => STAGES_LEVEL,
-            Command::SetProgress { .. } => crate::level::COORDINATED_GANGS,
-            Command::RecordPackages { .. } => crate::level::BUILDS_LEVEL,
-            Command::AddDirectoryWorkers { .. } => crate::level::EXISTING_LABS,
-            Command::SetReader { .. } => RESUME_AND_GRANTS,
-            Command::RecordExpiry { .. } => EXPIRY_EVENTS,
-            Command::CancelInStates { .. } => CANCEL_BY_STATE,
-            Command::UpdateJob { update, .. } if !update.artifacts.is_empty() => {
-                crate::level::OUTPUT_FILES_LEVEL
-            }
-            Command::UpdateJob { update, .. } if update.changes_description() => {
-                EXACT_RESULTS_LEVEL
-            }
-            Command::RequeueInStates { .. }
-            | Command::UpdateJob { .. }
-            | Command::DeleteQueue { .. } => SHARED_CLUSTER_LEVEL,
-            Command::PutQueue { queue, .. } if queue.limits.is_some() => SHARED_CLUSTER_LEVEL,
-            Command::VacateWorker { .. } => CHECKPOINT_SIGNALS,
-            Command::ChangeTokens(_) => TOKENS,
-            Command::PutQueue { queue, .. } if queue.idle_gpus.warn_after().is_some() => {
-                SHARED_CLUSTER_LEVEL
-            }
-            Command::PutQueue { queue, .. } if !queue.users.is_empty() => RESTRICTED_QUEUES,
-            Command::PutQueue { queue, .. } if queue.guaranteed_gpus > 0 => RULES,
-            Command::RegisterWorker(it) if it.topology.is_some() || it.leaves_at.is_some() => RULES,
-            Command::PreemptAttempt { .. } | Command::ChangeRules(_) => RULES,
-            _ => 1,
+            _ => FLOOR,
         }
     }
-}
-
-/// Returns the minimum cluster feature level that supports all of a job's settings. Every new job field must be listed here, or
-/// older replicas would drop it and diverge.
-pub fn spec_level(spec: &JobSpec) -> u32 {
-    let oom_causes =
-        [RetryCause::OutOfMemoryHost, RetryCause::OutOfMemoryGpu, RetryCause::VramLimit];
-    let features = [
-        (RULES, spec.preemptible),
-        (GANGS, spec.launcher() != Launcher::Drigs),
-        (crate::level::COORDINATED_GANGS, spec.launcher() == Launcher::Command),
-        (GANGS, spec.distribution.as_ref().is_some_and(|it| it.stall_after.is_some())),
-        (CHECKPOINT_SIGNALS, spec.files.is_some()),
-        (CHECKPOINT_SIGNALS, spec.checkpoint.as_ref().is_some_and(|it| it.notice.is_some())),
-        (OOM_CAUSES, spec.retry.vram_percent.is_some()),
-        (OOM_CAUSES, oom_causes.iter().any(|cause| spec.retry.on.contains(cause))),
-        (CONTAINER_OPTIONS, spec.container.as_ref().is_some_and(|it| it.is_tuned())),
-        (REMOTE_LEVEL, spec.remote.is_some()),
-        (EXACT_RESULTS_LEVEL, spec.remote().keeps_prefix()),
-        (SERVING_LEVEL, spec.remote().needs_serving_level()),
-        (SHARED_CLUSTER_LEVEL, spec.constraints.is_some() || spec.sweep.is_some()),
-        (SHARED_CLUSTER_LEVEL, spec.notify.is_some()),
-        (BATCH_LEVEL, spec.batch.is_some()),
-        (PROJECTS_LEVEL, spec.project.is_some()),
-        (RESUME_AND_GRANTS, spec.remote().resume.is_some() || spec.remote().optional_artifacts),
-        (crate::level::OUTPUT_FILES_LEVEL, spec.remote().discard_output || spec.remote().resumable),
-        (crate::level::OUTPUT_FILES_LEVEL, spec.remote().resume_output.is_some()),
-        (crate::level::OUTPUT_FILES_LEVEL, !spec.project().added_files.is_empty()),
-        (crate::level::BUILDS_LEVEL, spec.project().has_build_options()),
-        (crate::level::BUILDS_LEVEL, spec.remote().file_times.is_some()),
-        (crate::level::RESULT_LOGS, spec.remote().results.is_some()),
-        (
-            crate::level::BUILDS_LEVEL,
-            spec.project().environment.iter().any(|it| it.rerun_of.is_some()),
-        ),
-        (SUBMODULES_LEVEL, spec.project().has_submodules()),
-        (
-            ENVIRONMENTS_LEVEL,
-            spec.project().needs_environments_level() || spec.project().has_origin_details(),
-        ),
-    ];
-    features.into_iter().filter_map(|(level, is_used)| is_used.then_some(level)).max().unwrap_or(1)
 }
 
 impl Target {

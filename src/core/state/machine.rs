@@ -211,13 +211,6 @@ impl State {
         }
     }
 
-    /// Whether the cluster is unused: it has never had a job or a worker, and its [feature level](crate::level) has never been
-    /// raised.
-    pub fn is_new_cluster(&self) -> bool {
-        let Counters { feature_level, jobs_submitted, workers_registered, .. } = self.counters;
-        feature_level == FIRST_LEVEL && jobs_submitted == 0 && workers_registered == 0
-    }
-
     /// Rebuilds the indexes after the tables were loaded from the store.
     pub fn rebuild(&mut self) {
         self.indexes = Indexes::build(&self.workers, &self.jobs, &self.tasks, &self.keys);

@@ -24,7 +24,6 @@ mod usage;
 mod write_key;
 
 pub use self::apply::{MAX_KEYS_IN_MEMORY, MAX_PREFETCHED, MAX_UNFINISHED_JOBS};
-pub use self::command::spec_level;
 pub use self::command::{Batch, Command, RegisterWorker, SubmitJob, Target};
 pub use self::digest::{Digest, KeyUse};
 pub use self::event::{Event, Outcome, Rejection};

@@ -152,8 +152,6 @@ pub fn wins(rival: &MachineOrders, own: &Contender, report: &MachineReport) -> O
     // A machine without a controller has no data that needs a confirmation.
     other.lineage.is_unconfirmed = false;
     match (&own.work, &other.work) {
-        // A controller of 0.4.0 answers only the lineages that it replaces.
-        _ if rival.contender.is_none() => Some(Reason::Newer),
         (Some(_), Some(_)) => other.wins_over(own),
         (None, _) | (_, None) => other.outranks(own),
     }

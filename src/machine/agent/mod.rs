@@ -42,7 +42,7 @@ use drigs_client::api::machines::{
     KnownLineage, MachineHealth, MachineOrders, MachineReport, MachineView, Management, PortStatus,
     files,
 };
-use drigs_core::level::FEATURE_LEVEL;
+use drigs_core::level::{FEATURE_LEVEL, FLOOR, FLOOR_RELEASE};
 use drigs_core::model::{
     Collect as _, Contender, Problem, ProblemKind,
     contest::{Reason, Work},
@@ -111,16 +111,17 @@ pub async fn run(layout: Layout) -> anyhow::Result<()> {
     agent.daemons.release().await.and(remove(&layout.agent_starts()))
 }
 
-/// Checks that this program can read the machine's files and report to its cluster. Every agent runs this before a trial.
+/// Checks that this program can read the machine's files and join its running cluster. Every agent runs this before a trial.
 pub async fn check(layout: Layout) -> anyhow::Result<()> {
     let mut agent = Agent::load(layout)?;
-    programs::commit_for_old_agent(&agent.layout, &agent.state)?;
     agent.pin_worker()?;
-    // The report stands in for one of the running agent, which may be too old to report its health.
-    let mut report = agent.report()?;
-    report.health.take_if(|_| !agent.state.commits_programs);
-    let client = &agent.cluster.machines;
-    client.on_any(|at| client.report(at, &report)).await?;
+    let (report, client) = (agent.report()?, &agent.cluster.machines);
+    let level = client.on_any(|at| client.report(at, &report)).await?.feature_level;
+    // A leader with this program would stop serving in the middle of the upgrade, and its raise would prevent a rollback.
+    ensure!(
+        level >= FLOOR,
+        "it needs a cluster at feature level {FLOOR}. Upgrade to DRIGS {FLOOR_RELEASE} first, without --max-feature-level; or stop all controllers, and run `sudo drigs join --program FILE` on each machine"
+    );
     println!("{}", upgrade::CHECK_PASSED);
     Ok(())
 }

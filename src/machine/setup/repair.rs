@@ -64,7 +64,6 @@ pub async fn run(args: &mut JoinArgs) -> anyhow::Result<()> {
             move_machines(&layout, &new_addresses(&hosts, &settings, state)?, state)?;
         }
         if let Some(program) = &program {
-            programs::commit_for_old_agent(&layout, state)?;
             (state.program, state.controller_program) = (program.clone(), program.clone());
         }
         save(&layout.settings(), &settings, Readers::Owner).map(drop)

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 
 use drigs_core::level::FEATURE_LEVEL;
 use drigs_core::model::{
-    Assignment, AttemptId, BlobHash, Bytes, Capabilities, DatasetChange, DatasetSource, DatasetUse,
+    Assignment, AttemptId, BlobHash, Bytes, DatasetChange, DatasetSource, DatasetUse,
     EndReason, Ending, JobSpec, Millis, NewDataset, Timestamp, TreeRef,
 };
 use drigs_core::scheduler::handover::Datasets;
@@ -71,9 +71,6 @@ impl World {
         }
         self.append(Batch { at: Timestamp(0), commands });
         for machine in &mut self.machines {
-            machine.capabilities =
-                Capabilities::BLOBS | Capabilities::PROJECTS | Capabilities::PREPARATION;
-            machine.capabilities = machine.capabilities | Capabilities::GANGS;
             machine.disk.storage.foreign = self.rng.pick(&[0, 0, 200, 700]);
         }
         self.machines[0].gpus = (0..4).map(|index| gpu(0, index, RARE_MODEL)).collect();

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use drigs_controller::leadership::reconcile;
 use drigs_controller::workers::failover::{Fences, Renewals};
-use drigs_core::level::{FEATURE_LEVEL, WORKER_FAULTS_LEVEL};
+use drigs_core::level::{FEATURE_LEVEL, FLOOR};
 use drigs_core::model::{
     AttemptId, Millis, RuleChange, RunLease, Setting, Silence, Timestamp, WorkerId,
 };
@@ -63,14 +63,14 @@ pub struct Fence {
 }
 
 impl World {
-    /// Turns fast failover on. Call it before the run starts. Some clusters start at the last feature level without recorded
-    /// countdowns, and are upgraded after two minutes.
+    /// Turns fast failover on. Call it before the run starts. Some clusters start at the floor, and are upgraded after
+    /// two minutes.
     pub fn with_failover(mut self) -> World {
         let timeout = Millis(self.rng.pick(&[30, 30, 60]) * SECOND);
         let (voters, hosts) = ((0..self.controllers.len() as u64).collect(), self.rng.below(4));
         self.failover =
             Some(Failover { timeout, voters, hosts: hosts as usize, recorded: BTreeMap::new() });
-        let level = if self.rng.one_in(6) { WORKER_FAULTS_LEVEL - 1 } else { FEATURE_LEVEL };
+        let level = if self.rng.one_in(6) { FLOOR } else { FEATURE_LEVEL };
         let change = RuleChange::Set(Setting::Failover { timeout: Some(timeout) });
         let commands = vec![Command::RaiseFeatureLevel { level }, Command::ChangeRules(change)];
         self.append(Batch { at: Timestamp(0), commands });

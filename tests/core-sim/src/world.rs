@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use super::data::DataEvent;
 use drigs_controller::workers::lease::Lease;
-use drigs_core::model::Millis;
+use drigs_core::level::FLOOR;
+use drigs_core::model::{Millis, Timestamp};
+use drigs_core::state::{Batch, Command};
 
 use super::clients::Clients;
 use super::cluster::{Controller, Log};
@@ -125,6 +127,8 @@ impl World {
             coverage: BTreeMap::new(),
             rng,
         };
+        let commands = vec![Command::RaiseFeatureLevel { level: FLOOR }];
+        world.append(Batch { at: Timestamp(0), commands });
         world.after(1, SimEvent::Elect);
         for machine in 0..machines {
             let delay = world.rng.between(1, 3 * SECOND);

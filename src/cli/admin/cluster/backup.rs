@@ -16,7 +16,7 @@ use tempfile::NamedTempFile;
 use crate::{Failure, Screen, Session, admin::cluster::recover, screen::Format};
 use drigs_client::api::{
     Api, ApiError, BackupStream,
-    blob::{Blobs, MAX_PAUSE, unsupported},
+    blob::MAX_PAUSE,
     offline::{
         BackupView, ChunkSource, JobDataView, LostMember, Offline, RestoreRequest, RestoredView,
     },
@@ -177,9 +177,10 @@ impl Download<'_> {
     async fn write(&self, out: &mut dyn Write) -> Result<u64, Failure> {
         let (blobs, id) = (self.api.blobs(), rand::random());
         let state = self.api.backup();
-        if self.state_only || !pause_collection(&blobs, id).await? {
+        if self.state_only {
             return copy(state.await?, out, self.target).await.map(|()| 0);
         }
+        blobs.pause_collection(id, true).await?;
         let mut writing = pin!(async {
             let file = temporary_file(self.target.and_then(Path::parent))?;
             copy(state.await?, &mut file.as_file(), self.target.or(Some(file.path()))).await?;
@@ -198,14 +199,6 @@ impl Download<'_> {
                 return result;
             }
         }
-    }
-}
-
-/// Pauses garbage collection of stored job data for a backup. Returns false if the cluster is too old to store job data.
-async fn pause_collection(blobs: &Blobs, id: u64) -> Result<bool, ApiError> {
-    match blobs.pause_collection(id, true).await {
-        Err(error) if error == unsupported() => Ok(false),
-        result => result.map(|()| true),
     }
 }
 

@@ -9,11 +9,10 @@ use tokio::time::{Instant, sleep};
 use super::machines::{confirm, connect};
 use crate::{Failure, Session, Table};
 use drigs_client::api::{
-    ApiError, ErrorKind, level,
+    ApiError, ErrorKind,
     machines::{MachineView, SetAside, SetAsideId},
 };
 use drigs_client::rpc::machines::MachineClient;
-use drigs_core::level::REQUESTS_LEVEL;
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Action {
@@ -39,7 +38,6 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 pub async fn run(action: Action, session: &mut Session<'_>) -> Result<(), Failure> {
     let (client, _) = connect(session).await?;
     let machines = client.on_any(|at| client.list(at, &())).await?;
-    level::check("this command", REQUESTS_LEVEL, session.api.cluster().await?.feature_level)?;
     let Action::Delete { machine, name, yes } = action else { return list(&machines, session) };
     let view = named(&machines, &machine)?;
     let Some(SetAside { size, note, .. }) = directories(view)?.iter().find(|it| it.name == name)
@@ -107,8 +105,8 @@ fn named<'a>(machines: &'a [MachineView], name: &str) -> Result<&'a MachineView,
 fn directories(view: &MachineView) -> Result<&[SetAside], Failure> {
     let cause = match &view.report.health {
         _ if !view.online => "it is offline; start it",
-        Some(health) if health.feature_level >= REQUESTS_LEVEL => return Ok(&health.set_aside),
-        Some(_) | None => "its program is too old; run `drigs cluster upgrade`",
+        Some(health) => return Ok(&health.set_aside),
+        None => "it has not reported yet; try again",
     };
     Err(Failure::failed(format!(
         "the set-aside data of {} is unknown, because {cause}",

@@ -50,8 +50,7 @@ pub async fn run(args: UpgradeArgs, session: &mut Session<'_>) -> Result<(), Fai
     }
     let mut pending = Vec::new();
     for machine in machines {
-        let member = cluster.members.iter().find(|it| Some(it.id) == machine.report.controller);
-        match reason_to_skip(&machine, member.and_then(|it| it.version.as_ref()), &program) {
+        match reason_to_skip(&machine, &program) {
             Some(why) => session.screen.note(format!("skipping {}: {why}", machine.report.name)),
             None => pending.push(machine),
         }
@@ -113,18 +112,13 @@ async fn list_machines(
     }
 }
 
-/// `running` is the version of the machine's controller, which an agent of 0.4.0 does not report.
 fn reason_to_skip(
     machine: &MachineView,
-    running: Option<&String>,
     new: &Program,
 ) -> Option<String> {
-    let MachineReport { program, architecture, accepts_upgrades, leaving, version, health, .. } =
+    let MachineReport { program, architecture, accepts_upgrades, leaving, health, .. } =
         &machine.report;
-    let has_controller = match health {
-        Some(health) => health.controller_program == new.hash,
-        None => running.is_none_or(|it| it == version),
-    };
+    let has_controller = health.as_ref().is_none_or(|it| it.controller_program == new.hash);
     let crashes = health.iter().flat_map(|it| &it.problems).any(|it| it.is(ProblemKind::Crash));
     if *program == new.hash && has_controller {
         Some(String::from("it already has this program"))

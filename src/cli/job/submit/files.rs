@@ -24,9 +24,8 @@ use drigs_client::spec::{
     self, Draft, InputError, Span,
     files::{LeftOut, Reason, Selection},
 };
-use drigs_core::level::REMOTE_LEVEL;
 use drigs_core::model::{
-    BlobHash, Bytes, Capabilities, Collect as _, Files, GitHistory, GitState, JobSpec, Project,
+    BlobHash, Bytes, Collect as _, Files, GitHistory, GitState, JobSpec, Project,
     Remote, Sort as _, TreeRef,
 };
 
@@ -215,26 +214,10 @@ impl Upload {
         for warning in &self.warnings {
             session.screen.note(format!("drigs: warning: {}", self.span.error(warning)));
         }
-        let (api, consistency) = (session.api, session.consistency);
-        let (rules, workers) =
-            futures::try_join!(api.rules(consistency), api.workers(consistency))?;
-        let limit = rules.settings.max_files_size;
+        let api = session.api;
+        let limit = api.rules(session.consistency).await?.settings.max_files_size;
         if self.size > limit {
             return Err(self.too_large(&format!("the limit is {limit}")));
-        }
-        let capable =
-            workers.iter().filter(|it| it.capabilities.contains(Capabilities::BLOBS)).count();
-        let has_old_worker = capable < workers.len();
-        // Only an upgraded cluster records capabilities. Asking for the level is slower, because that call probes every controller.
-        let is_old_cluster = capable == 0 && api.cluster().await?.feature_level < REMOTE_LEVEL;
-        if (is_old_cluster || has_old_worker) && self.inline(&mut request.spec)? {
-            return Ok(());
-        }
-        if is_old_cluster {
-            return Err(self.too_large(&format!(
-                "the upload limit is {} compressed until all controllers are upgraded to feature level {REMOTE_LEVEL}",
-                Files::MAX_SIZE
-            )));
         }
         if let Err(problem) = self.validate() {
             return self.fall_back(self.span.error(problem).into(), request, session);

@@ -17,14 +17,11 @@ pub struct Prepared {
     pub spec: JobSpec,
     upload: Option<Upload>,
     laptop: Option<Laptop>,
-    /// Whether the user has set `optional_artifacts`, which a default for `artifacts` also does.
-    chose_optional_artifacts: bool,
 }
 
 impl Prepared {
     pub(super) fn new(draft: Draft, env: &SubmitContext) -> Result<Prepared, InputError> {
         let directory = env.directory.as_deref().unwrap_or("/");
-        let chose_optional_artifacts = draft.remote.optional_artifacts.is_some();
         let (draft, platform) = (project::with_defaults(draft, directory)?, Platform::current()?);
         let draft = context::with_default_export(draft)?;
         let origin = Origin::of(&draft);
@@ -36,7 +33,7 @@ impl Prepared {
         if platform == Platform::Linux && !prepared.has_files() {
             origin.record(&mut prepared.spec)?;
         }
-        Ok(Prepared { chose_optional_artifacts, ..prepared })
+        Ok(prepared)
     }
 
     /// Prepares a job that repeats another. It takes nothing from this shell or directory unless a flag says so.
@@ -82,7 +79,7 @@ impl Prepared {
             Platform::Laptop => (laptop::finish(draft, env)?, Some(Laptop::current(directory))),
         };
         let upload = upload.map(|it| it.checked_against(&spec, platform));
-        let mut prepared = Prepared { upload, spec, laptop, chose_optional_artifacts: true };
+        let mut prepared = Prepared { upload, spec, laptop };
         if launchers::divides_threads(&prepared.spec, &|path| prepared.read_script(path)) {
             launchers::mark(&mut prepared.spec);
         }
@@ -180,23 +177,13 @@ impl Prepared {
         }
     }
 
-    /// Submits the job again if another upload, or leaving out a default, can cure the error in `answer`.
+    /// Submits the job again if another upload can cure the error in `answer`.
     pub(super) async fn repeat_if_needed(
         &self,
-        mut answer: Result<Submitted, ApiError>,
+        answer: Result<Submitted, ApiError>,
         request: &mut SubmitRequest,
         session: &mut Session<'_>,
     ) -> Result<Result<Submitted, ApiError>, Failure> {
-        if answer.as_ref().is_err_and(|it| it.reason == Some(ErrorReason::UpgradeNeeded))
-            && request.spec.remote().optional_artifacts
-            && !self.chose_optional_artifacts
-        {
-            request.spec.remote_mut().optional_artifacts = false;
-            answer = session.api.submit(request.clone()).await;
-            if let Ok(submitted) = &mut answer {
-                submitted.warnings.push(drigs_client::api::level::REQUIRED_ARTIFACTS.to_owned());
-            }
-        }
         let (Some(upload), api) = (&self.upload, session.api) else { return Ok(answer) };
         let should_repeat = match &answer {
             // The store lost or collected a chunk since it was uploaded.

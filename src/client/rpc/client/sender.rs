@@ -1,13 +1,7 @@
 //! Sends one API call, retrying it and trying other controllers when one fails or is slow. Calls are encoded first, so this code
 //! is the same for all of them.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{
@@ -16,20 +10,19 @@ use futures::{
 };
 use parking_lot::Mutex;
 use tonic::{
-    Code, Request, Response, Status,
+    Request, Response, Status,
     metadata::{Ascii, MetadataValue},
 };
 
 use super::retry::{Contact, Deadline, FailedTry, Retries, TryError};
 use super::route::{Connection, Route, Stub};
 use crate::api::{
-    Answer, ApiError, Call, CallKind, ClusterView, ErrorKind, Handler, Method, Reply, write_key,
+    Answer, ApiError, Call, CallKind, ErrorKind, Handler, Method, Reply, write_key,
 };
 use crate::rpc::{
     codec::{API_SERVICE, RawCodec},
     convert::{self, Failure},
     level::{self, Requirement},
-    proto,
     transport::{FORWARDED_HEADER, MEMBERS_HEADER, MESSAGE_LIMIT, until_error},
 };
 use drigs_core::state::WriteKey;
@@ -45,8 +38,6 @@ pub(super) struct Sender {
     pub(super) forwarding: bool,
     /// A callback that runs once, the first time that a call is slow to get a response.
     pub(super) listener: Mutex<Option<Listener>>,
-    /// The cluster's feature level as a controller without [checked calls](level) last reported it, or 0. It never decreases.
-    pub(super) cluster_level: AtomicU32,
 }
 
 /// A callback that reports a slow call. Its argument is the time left until the call's deadline.
@@ -59,7 +50,8 @@ pub(super) type Frames = BoxStream<'static, Result<Bytes, Status>>;
 pub(super) struct Outgoing {
     method: Method,
     body: Bytes,
-    needed: Option<Requirement>,
+    /// The value of the [version check](level)'s header.
+    needed: MetadataValue<Ascii>,
     idempotent: bool,
     key: Option<WriteKey>,
     /// Time added to the client's deadline for a call that is expected to take long, such as a long poll.
@@ -126,7 +118,8 @@ impl Sender {
             (true, true) => write_key::take(),
             (true, false) => Some(self.writes.lock().next()),
         };
-        let needed = Requirement::of(method, &body);
+        let needed = Requirement::of(method, &body).to_string();
+        let needed = needed.parse().expect("a field's name is valid in a header");
         Ok(Outgoing { method, body, needed, key, idempotent: info.idempotent, extra_time })
     }
 
@@ -217,13 +210,14 @@ impl Sender {
         }
     }
 
-    fn request(&self, body: Bytes, key: Option<WriteKey>, end: Deadline) -> Request<Bytes> {
-        let mut request = Request::new(body);
+    fn request(&self, call: &Outgoing, end: Deadline) -> Request<Bytes> {
+        let mut request = Request::new(call.body.clone());
+        request.metadata_mut().insert(level::HEADER, call.needed.clone());
         request.set_timeout(end.left() + SERVER_GRACE);
         if let Some(bearer) = &self.bearer {
             request.metadata_mut().insert("authorization", bearer.clone());
         }
-        if let Some(key) = key {
+        if let Some(key) = call.key {
             let text = key.to_string().parse().expect("a key is valid in a header");
             request.metadata_mut().insert(write_key::HEADER, text);
         }
@@ -233,62 +227,13 @@ impl Sender {
         request
     }
 
-    /// Sends a call to one controller, as a [checked call](level) if that controller might ignore a part of it.
-    async fn exchange(
-        &self,
-        stub: &Stub,
-        call: &Outgoing,
-        end: Deadline,
-    ) -> Result<Response<Frames>, Status> {
-        let request = || self.request(call.body.clone(), call.key, end);
-        if let Some(needed) =
-            call.needed.as_ref().filter(|it| it.level > self.cluster_level.load(Relaxed))
-        {
-            let (mut checked, text) = (request(), needed.to_string());
-            checked
-                .metadata_mut()
-                .insert(level::HEADER, text.parse().expect("a field's name is valid in a header"));
-            match invoke(stub.clone(), call.method, level::PATH_SUFFIX, checked).await {
-                Err(status) if status.code() == Code::Unimplemented => {}
-                result => return result,
-            }
-            Box::pin(self.check_cluster_level(stub, needed, end)).await?;
-        }
-        invoke(stub.clone(), call.method, "", request()).await
-    }
-
-    /// Makes the version check for a controller that cannot. All controllers support the cluster's level.
-    async fn check_cluster_level(
-        &self,
-        stub: &Stub,
-        needed: &Requirement,
-        end: Deadline,
-    ) -> Result<(), Status> {
-        let request = self.request(Bytes::new(), None, end);
-        let mut frames = invoke(stub.clone(), Method::GetCluster, "", request).await?.into_inner();
-        let view = convert::decode::<proto::ClusterView, ClusterView>(
-            frames.try_next().await?.unwrap_or_default(),
-        );
-        let view = view.map_err(|it| Status::internal(it.to_string()))?;
-        self.cluster_level.fetch_max(view.feature_level, Relaxed);
-        needed.check(view.feature_level).map_err(|refusal| {
-            convert::to_status(&match view.leader == Some(view.answered_by) {
-                true => refusal,
-                false => ApiError::new(
-                    ErrorKind::Unavailable,
-                    "no leader can confirm the cluster's feature level",
-                ),
-            })
-        })
-    }
-
     async fn try_on(
         &self,
         connection: &Connection,
         call: &Outgoing,
         end: Deadline,
     ) -> Result<Frames, TryError> {
-        let mut calling = Box::pin(self.exchange(&connection.stub, call, end));
+        let mut calling = Box::pin(invoke(connection.stub.clone(), call.method, self.request(call, end)));
         // A hung controller must not use up the whole deadline while another one could respond.
         let share = if self.forwarding { self.deadline } else { self.deadline / 3 };
         loop {
@@ -348,11 +293,10 @@ impl Sender {
 async fn invoke(
     mut stub: Stub,
     method: Method,
-    suffix: &str,
     request: Request<Bytes>,
 ) -> Result<Response<Frames>, Status> {
     stub.ready().await.map_err(|error| Status::unknown(error.to_string()))?;
-    let path = format!("/{API_SERVICE}/{}{suffix}", method.name());
+    let path = format!("/{API_SERVICE}/{}{}", method.name(), level::PATH_SUFFIX);
     let path = path.try_into().expect("method names are valid in a path");
     if method.kind() == CallKind::Stream {
         return Ok(stub.server_streaming(request, path, RawCodec).await?.map(|it| it.boxed()));

@@ -22,7 +22,6 @@ use crate::api::{
 };
 use crate::rpc::proto;
 
-use drigs_core::model::submit_context::is_about_origin;
 use drigs_core::model::{
     BlobKind, EndReason, Explanation, IdempotencyKey, Isolation, JobId, JobSpec, Queue, StartBasis,
     TaskId, Usage, UsageBy, UserName, WaitReason,
@@ -162,25 +161,17 @@ convert!(TargetRef, proto::Target, |target| Target::from(*target).to_proto(), |t
 convert!(
     SubmitRequest,
     proto::SubmitRequest,
-    |SubmitRequest { spec, user, key, strict, dry_run, user_is_meant }| {
-        let mut request = proto::SubmitRequest {
-            user: user.to_proto(),
-            key: key.to_proto(),
-            strict: *strict,
-            dry_run: *dry_run,
-            user_is_meant: *user_is_meant,
-            ..Default::default()
-        };
-        // These two levels depend on values, so no other field of the request shows them.
-        let field = match () {
-            () if spec.project().needs_environments_level() => &mut request.environment_spec,
-            () if spec.notify.as_ref().is_some_and(|it| !it.optional) => &mut request.remote_spec,
-            () => &mut request.spec,
-        };
-        *field = Some(spec.to_proto());
-        request
+    |SubmitRequest { spec, user, key, strict, dry_run, user_is_meant }| proto::SubmitRequest {
+        spec: Some(spec.to_proto()),
+        user: user.to_proto(),
+        key: key.to_proto(),
+        strict: *strict,
+        dry_run: *dry_run,
+        user_is_meant: *user_is_meant,
+        ..Default::default()
     },
     |request, _| Ok(SubmitRequest {
+        // Clients that do not state their level show it by their choice of field.
         spec: Wire::from_proto(
             request
                 .environment_spec
@@ -211,7 +202,7 @@ convert!(
     |message, _| Ok(Submitted {
         job_id: Wire::from_proto(message.job_id, "job_id")?,
         tasks: message.tasks,
-        warnings: message.warnings.into_iter().filter(|it| !is_about_origin(it)).collect(),
+        warnings: message.warnings,
         at: Wire::from_proto(message.at, "at")?,
     })
 );

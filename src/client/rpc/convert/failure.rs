@@ -4,16 +4,17 @@ use std::{fmt, io};
 
 use tonic::{Code, Status, metadata::MetadataValue};
 
-use crate::api::{ApiError, ErrorKind, ErrorReason, Position, blob};
+use crate::api::{ApiError, ErrorKind, ErrorReason, Position};
 use crate::rpc::{
     convert::wire::{Malformed, Wire},
     proto,
 };
+use drigs_core::level::FLOOR_RELEASE;
 
 /// Header that marks an error as coming from a controller. The status code alone cannot show that, because gRPC libraries use the
 /// same codes for broken connections.
 const KIND_HEADER: &str = "drigs-error";
-/// Header with the error's [`ErrorReason`], or `NONE`. Controllers before release 0.4.0 do not send it.
+/// Header with the error's [`ErrorReason`], or `NONE`.
 const REASON_HEADER: &str = "drigs-reason";
 /// Name of the gRPC header that gives the Raft log position of a failed request. It is set only if the request was committed to the
 /// log and the state machine then rejected it. The value holds the log entry's index, its term and the leader's ID.
@@ -53,10 +54,8 @@ pub(crate) fn from_status(status: &Status) -> Failure {
     let error = |kind, message: &str| Failure::Answered(ApiError::new(kind, message));
     if let Some(kind) = marked_kind(status) {
         let message = status.message();
-        let reason = match status.metadata().get(REASON_HEADER) {
-            Some(code) => ErrorReason::ALL.into_iter().find(|it| code == it.as_str()),
-            None => reason_in_old_message(kind, message),
-        };
+        let code = status.metadata().get(REASON_HEADER);
+        let reason = code.and_then(|code| ErrorReason::ALL.into_iter().find(|it| code == it.as_str()));
         let error = ApiError::new(kind, message);
         return Failure::Answered(ApiError { at: position(status), reason, ..error });
     }
@@ -65,7 +64,9 @@ pub(crate) fn from_status(status: &Status) -> Failure {
         Code::OutOfRange => error(ErrorKind::Invalid, &reword_size_error(status.message())),
         Code::Unimplemented => error(
             ErrorKind::Invalid,
-            "the server does not support this call: upgrade the controllers, or check that the address is a DRIGS controller",
+            &format!(
+                "the server does not support this call: check that the address is a DRIGS controller, and upgrade the controllers. Upgrade those from before {FLOOR_RELEASE} to that release first, with its client; or stop them all, and replace their program"
+            ),
         ),
         Code::Unauthenticated | Code::PermissionDenied => {
             error(ErrorKind::Denied, status.message())
@@ -84,19 +85,6 @@ pub(crate) fn from_status(status: &Status) -> Failure {
         | Code::Unavailable
         | Code::DataLoss => Failure::Broken(root_cause(status)),
     }
-}
-
-/// Returns the reason of an error from a controller that sends no reason codes.
-fn reason_in_old_message(kind: ErrorKind, message: &str) -> Option<ErrorReason> {
-    let phrases = [
-        (ErrorKind::Conflict, blob::FULL, ErrorReason::StorageFull),
-        (ErrorKind::Conflict, blob::INCOMPLETE, ErrorReason::UploadIncomplete),
-        (ErrorKind::Conflict, "idempotency key", ErrorReason::KeyReused),
-        (ErrorKind::Unavailable, blob::COPYING, ErrorReason::StillCopying),
-        (ErrorKind::Unavailable, "has the output but", ErrorReason::WorkerUnreachable),
-        (ErrorKind::Invalid, "it could never start", ErrorReason::Infeasible),
-    ];
-    phrases.into_iter().find(|it| it.0 == kind && message.contains(it.1)).map(|it| it.2)
 }
 
 fn code(kind: ErrorKind) -> Code {
@@ -198,13 +186,4 @@ mod tests {
         }
     }
 
-    #[test]
-    fn an_old_controllers_reason_is_read_from_its_message() {
-        let incomplete = blob::incomplete(&"ann".into(), drigs_core::model::BlobHash([0; 32]));
-        for error in [blob::full("no room"), blob::still_copying(), incomplete] {
-            let mut status = to_status(&error);
-            status.metadata_mut().remove(REASON_HEADER);
-            assert_eq!(received(&status), error);
-        }
-    }
 }

@@ -83,7 +83,11 @@ impl ApiService {
         let is_allowed = api.allows(method.role(), ANY_ACTION).is_ok();
         let call =
             read_call(method, request, if is_allowed { MESSAGE_LIMIT } else { DENIED_LIMIT }).await;
-        let call = needed.map_or(Ok(()), |it| it?.check(self.max_level)).and(call);
+        let call = match needed {
+            Some(needed) => needed.and_then(|it| it.check(self.max_level)).and(call),
+            None if is_forwarded => call,
+            None => call.and_then(|it| level::check_unmarked(&it, key.is_some()).map(|()| it)),
+        };
         if call.is_err() {
             api.authorize(method.role(), ANY_ACTION, method.name())?;
         }

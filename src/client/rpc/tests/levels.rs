@@ -11,19 +11,16 @@ use prost_reflect::{self, DescriptorPool};
 use tonic::Status;
 
 use super::fake::{ClientAdmission, Fake, any_port, client, services, start};
-use crate::api::{Api as _, Call, ErrorReason, Method, SubmitRequest};
-use crate::rpc::level::{PATH_SUFFIX, Requirement};
-use crate::rpc::{DESCRIPTORS, convert::encode_call, samples, server::Services};
-use drigs_core::level::{FEATURE_LEVEL, RESUME_AND_GRANTS};
+use crate::api::{Api as _, ErrorReason, SubmitRequest, write_key};
+use crate::rpc::level::{HEADER, PATH_SUFFIX};
+use crate::rpc::{DESCRIPTORS, samples, server::Services};
+use drigs_core::level::{FEATURE_LEVEL, FLOOR};
 use drigs_core::model::{JobId, JobSpec, Resume};
-use drigs_core::state::spec_level;
 
 #[path = "../../build/levels.rs"]
 mod generator;
 
 const TABLE: &str = include_str!("../../../../proto/request-levels.txt");
-/// The feature level of the first release.
-const OLDEST: u32 = 7;
 
 fn request(resumes: bool) -> SubmitRequest {
     let mut spec = JobSpec::default();
@@ -36,28 +33,15 @@ fn request(resumes: bool) -> SubmitRequest {
 /// etcd-io/etcd#6579, typedb/typedb#7626: an older server ignores a newer client's options.
 #[tokio::test]
 async fn a_controller_refuses_only_the_levels_above_its_own() {
-    for level in [OLDEST, RESUME_AND_GRANTS - 1, RESUME_AND_GRANTS, FEATURE_LEVEL] {
+    for level in [FLOOR - 1, FLOOR, FEATURE_LEVEL] {
         let fake = Arc::new(Fake::default());
         let admission = Arc::new(ClientAdmission(fake.clone()));
-        let server = start(
-            any_port().await,
-            Services::default().api_up_to(level, admission.clone(), admission),
-        )
-        .await;
-        let api = client(&[&server.address]);
-        api.submit(request(false)).await.unwrap();
-        let answer = api.submit(request(true)).await;
-        assert_eq!(fake.requests().len(), if level < RESUME_AND_GRANTS { 1 } else { 2 });
-        if level < RESUME_AND_GRANTS {
-            let error = answer.unwrap_err();
-            assert_eq!(error.reason, Some(ErrorReason::UpgradeNeeded));
-            assert!(
-                error.message.starts_with("a request with `resume` needs feature level 25"),
-                "{error}"
-            );
-            let batch = api.submit_batch(vec![request(true), request(false)]).await;
-            assert_eq!(batch, Ok(vec![Err(error), Ok(samples::submitted())]));
-        }
+        let services = Services::default().api_up_to(level, admission.clone(), admission);
+        let server = start(any_port().await, services).await;
+        let answer = client(&[&server.address]).submit(request(true)).await;
+        let expected = if level < FLOOR { Err(Some(ErrorReason::UpgradeNeeded)) } else { Ok(()) };
+        assert_eq!(answer.map(drop).map_err(|it| it.reason), expected);
+        assert_eq!(fake.requests().len(), usize::from(level >= FLOOR));
     }
 }
 
@@ -73,29 +57,32 @@ async fn a_release_without_the_check_does_not_get_the_request() {
     let routes = services(fake.clone()).into_routes().into_axum_router().layer(older);
     let server = start(any_port().await, Services::default().mount(routes.into())).await;
     let api = client(&[&server.address]);
-    assert_eq!(
-        api.submit(request(true)).await.unwrap_err().reason,
-        Some(ErrorReason::UpgradeNeeded)
-    );
-    assert_eq!(fake.requests(), ["cluster"]);
-    assert_eq!(api.submit(request(false)).await, Ok(samples::submitted()));
+    let error = api.submit(request(false)).await.unwrap_err();
+    assert!(error.message.contains("before 0.7.0 to that release first"), "{error}");
+    assert!(fake.requests().is_empty());
 }
 
-/// The samples set every key of a job file. A job's level must be the same for its request and for the Raft log.
-#[test]
-fn every_job_option_has_one_level() {
-    for mut spec in crate::spec::testing::all_specs() {
-        // These are the table's hints.
-        spec.notify = None;
-        spec.take_added_files();
-        spec.remove_build_hints();
-        spec.remove_origin_details();
-        spec.project.take_if(|it| !it.affects_run());
-        let body = encode_call(Call::Submit {
-            request: SubmitRequest { spec: spec.clone(), ..samples::submit() },
+/// Release 0.7.0 has the header only on some requests, 0.6.0 never has it, and earlier ones have no write key either.
+#[tokio::test]
+async fn a_client_below_the_floor_is_refused_and_the_previous_release_is_not() {
+    let cases: [(&'static [&str], _, _); 4] = [
+        (&[HEADER], false, true),
+        (&[], true, true),
+        (&[HEADER], true, false),
+        (&[HEADER, write_key::HEADER], false, false),
+    ];
+    for (missing, resumes, is_served) in cases {
+        let fake = Arc::new(Fake::default());
+        let older = from_fn(move |mut request: Request, next: Next| {
+            missing.iter().for_each(|name| drop(request.headers_mut().remove(*name)));
+            next.run(request)
         });
-        let needed = Requirement::of(Method::Submit, &body).map_or(OLDEST, |it| it.level);
-        assert_eq!(needed, spec_level(&spec).max(OLDEST), "{spec:?}");
+        let routes = services(fake.clone()).into_routes().into_axum_router().layer(older);
+        let server = start(any_port().await, Services::default().mount(routes.into())).await;
+        let answer = client(&[&server.address]).submit(request(resumes)).await;
+        assert_eq!(fake.requests().len(), usize::from(is_served), "{missing:?}");
+        let refusal = answer.err().filter(|it| it.message.contains("install their release"));
+        assert_eq!(refusal.is_none(), is_served, "{missing:?}");
     }
 }
 
@@ -105,11 +92,11 @@ fn a_field_without_a_level_fails_the_build() {
     let pool = DescriptorPool::decode(DESCRIPTORS).unwrap();
     let error = |table: String| generator::generate(&pool, &table).unwrap_err();
     assert!(
-        error(TABLE.replace(" resume\n", "\n"))
+        error(TABLE.replace(" resume ", " "))
             .starts_with("`drigs.v1.Remote.resume` has no feature level")
     );
     assert!(
-        error(format!("{TABLE}26 StreamRequest node"))
+        error(format!("{TABLE}32 StreamRequest node"))
             .contains("would ignore `drigs.v1.StreamRequest.node`")
     );
 }
@@ -125,5 +112,5 @@ fn no_field_is_added_to_a_released_level() {
         assert!(level.parse().unwrap_or(0) <= FEATURE_LEVEL, "{names}");
         *counts.entry(level).or_default() += names.split_whitespace().count() - 1;
     }
-    expect![[r#"{"10": 10, "11": 2, "14": 5, "15": 6, "16": 5, "18": 2, "19": 4, "20": 2, "25": 2, "27": 4, "28": 6, "29": 3, "31": 1, "8": 1, "9": 11, "base": 493, "hint": 12}"#]].assert_eq(&format!("{counts:?}"));
+    expect![[r#"{"base": 569}"#]].assert_eq(&format!("{counts:?}"));
 }

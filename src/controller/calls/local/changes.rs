@@ -15,16 +15,13 @@ use drigs_client::api::{
     ActRequest, Acted, ApiError, ErrorKind, ErrorReason, JobAction, MAX_CANCELLED, MemberAction,
     Position, SubmitRequest, Submitted, TargetRef, WorkerAction,
 };
-use drigs_core::level::{
-    ENVIRONMENTS_LEVEL, OUTPUT_FILES_LEVEL, PROJECTS_LEVEL, RESUME_AND_GRANTS, SUBMODULES_LEVEL,
-};
 use drigs_core::model::{
     Gpu, Grant, JobId, JobSpec, Millis, Queue, QueueName, Readers, Reservation, RuleChange,
     Setting, TaskId, Token, TokenChange, TreeRef, UserName, Worker, WorkerId, check_queue,
     check_token, check_user, submit_context, typos,
 };
 use drigs_core::scheduler;
-use drigs_core::state::{Command, Event, State, SubmitJob, spec_level};
+use drigs_core::state::{Command, Event, State, SubmitJob};
 
 #[derive(Debug)]
 pub struct Changes {
@@ -115,8 +112,7 @@ impl Changes {
         spec.depend_on_inputs();
         submit_context::remove_secret_values(&mut spec);
         spec.check().map_err(invalid)?;
-        let notify_warning = notify::check_submission(&self.replica, &mut spec, &user).await?;
-        let level_warning = self.fit_to_level(&mut spec).await?;
+        let notify_warning = notify::check_submission(&self.replica, &spec, &user).await?;
         if strict || dry_run {
             self.replica.read_barrier().await?;
         }
@@ -142,7 +138,6 @@ impl Changes {
             .chain(artifacts_warning(&spec))
             .chain(dataset_warning(&spec))
             .chain(notify_warning)
-            .chain(level_warning)
             .collect();
         let mut answer = Submitted { job_id: None, tasks, warnings, at: None };
         let send = |worker: WorkerId, message| self.sessions.send(worker, message);
@@ -154,47 +149,6 @@ impl Changes {
             return Ok((answer, None));
         }
         Ok((answer, Some(Box::new(SubmitJob { preferred, fallback, spec, user, key }))))
-    }
-
-    /// Refuses a job that the cluster's feature level is too low for. What clients add unasked is left out instead. Returns a warning.
-    async fn fit_to_level(&self, spec: &mut JobSpec) -> Result<Option<String>, ApiError> {
-        if spec.env.contains_key(submit_context::DIRECTORY_ID) {
-            match self.replica.require_level(drigs_core::level::EXISTING_LABS).await {
-                Err(error) if error.reason == Some(ErrorReason::UpgradeNeeded) => {
-                    drop(spec.take_origin())
-                }
-                result => result?,
-            }
-        }
-        match self.replica.require_level(spec_level(spec)).await {
-            Err(error) if error.reason == Some(ErrorReason::UpgradeNeeded) => {}
-            result => return result.map(|()| None),
-        }
-        let level = self.replica.raft.read(|state| state.counters.feature_level);
-        let mut warning = None;
-        // Clients of 0.6.0 set this for a default in `[tool.drigs]`.
-        if level < RESUME_AND_GRANTS && spec.remote().optional_artifacts {
-            spec.remote_mut().optional_artifacts = false;
-            warning = Some(drigs_client::api::level::REQUIRED_ARTIFACTS.to_owned());
-        }
-        if level < drigs_core::level::BUILDS_LEVEL {
-            spec.remove_build_hints();
-        }
-        if level < OUTPUT_FILES_LEVEL {
-            spec.take_added_files();
-        }
-        if level < SUBMODULES_LEVEL
-            && spec.project().has_submodules()
-            && let Some(history) =
-                spec.project_mut().git.as_mut().and_then(|it| it.history.as_mut())
-        {
-            history.submodules.clear();
-        }
-        if level < ENVIRONMENTS_LEVEL && spec.project().has_origin_details() {
-            spec.remove_origin_details();
-        }
-        spec.project.take_if(|it| level < PROJECTS_LEVEL && !it.affects_run());
-        self.replica.require_level(spec_level(spec)).await.map(|()| warning)
     }
 
     /// Commits jobs that share the uploaded `files`, after verifying that those are stored durably under their user.
@@ -228,15 +182,6 @@ impl Changes {
         let ActRequest { target, action, by, key } = request;
         let mut command = command_for(target, action, by)?;
         if let Some(key) = key {
-            if !self.replica.supports_action_keys() {
-                // A new leader may not have applied the feature level yet.
-                self.replica.read_barrier().await?;
-            }
-            if !self.replica.supports_action_keys() {
-                return Err(invalid(
-                    "idempotency keys for job actions are not supported until all controllers are upgraded",
-                ));
-            }
             command = Command::Once { key, job: target.job(), command: Box::new(command) };
         }
         let (_, at) = self.replica.propose(command).await?;
@@ -281,7 +226,6 @@ impl Changes {
         allow: bool,
     ) -> Result<(), ApiError> {
         check_user(reader.as_str()).map_err(invalid)?;
-        self.replica.require_level(RESUME_AND_GRANTS).await?;
         // A misspelled name would give access to whoever gets it later.
         let is_known = |state: &State| {
             let is_own =

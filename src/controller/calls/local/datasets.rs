@@ -6,7 +6,6 @@ use crate::{
 };
 use drigs_client::api::{ApiError, ErrorKind};
 use drigs_client::blob::Limits;
-use drigs_core::level::PROJECTS_LEVEL;
 use drigs_core::model::{Bytes, Dataset, DatasetChange, NewDataset, UserName, check_user};
 use drigs_core::state::{Command, State};
 
@@ -23,7 +22,6 @@ pub(super) async fn create(
 ) -> Result<Dataset, ApiError> {
     check_user(owner.as_str()).map_err(invalid)?;
     dataset.check().map_err(|error| invalid(error.message))?;
-    replica.require_level(PROJECTS_LEVEL).await?;
     let limit = Bytes(Limits::default().size);
     let verified = match dataset.source.tree() {
         Some(tree) if tree.size > limit => {

@@ -9,7 +9,7 @@ pub(super) async fn guard(
     method: Method,
     reply: Answer<Reply>,
 ) -> Result<Reply, ApiError> {
-    let Some(key) = replica.write_key() else { return reply.await };
+    let Some(key) = write_key::take() else { return reply.await };
     // These act outside the state machine, which therefore cannot refuse them later.
     if matches!(method, Method::ActOnMembers | Method::TestDestination) {
         replica.supersede(key).await?;

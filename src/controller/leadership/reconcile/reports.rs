@@ -2,9 +2,8 @@
 
 use super::assignments::run_lease;
 use crate::leadership::{last_error, left_out};
-use drigs_core::level::WORKER_FAULTS_LEVEL;
 use drigs_core::model::{
-    AttemptId, AttemptReport, AttemptStage, BlobKind, Capabilities, Collect as _, EndReason, Hold,
+    AttemptId, AttemptReport, AttemptStage, BlobKind, Collect as _, EndReason, Hold,
     Job, Millis, Part, PartStatus, Phase, Progress, Sort as _, StopReason, WorkerId,
 };
 use drigs_core::scheduler::{handover, has_other_gpus, may_try_elsewhere};
@@ -42,8 +41,7 @@ pub fn vacate_command(state: &State, worker: WorkerId, leaving: bool) -> Option<
     let is_running = |attempt| state.live_attempt(attempt).is_some_and(|it| it.stop.is_none());
     let epoch = state.workers.get(&worker).filter(|_| leaving)?.epoch;
     let command = Command::VacateWorker { worker, epoch };
-    let is_supported = state.counters.feature_level >= command.level();
-    (is_supported && state.attempts_on(worker).any(is_running)).then_some(command)
+    state.attempts_on(worker).any(is_running).then_some(command)
 }
 
 /// Returns the commands that remove the run leases of the attempts that `worker` has reported as `unpausable`.
@@ -54,7 +52,7 @@ pub(crate) fn unpausable_commands(
 ) -> Vec<Command> {
     let leased = unpausable.iter().copied().filter(|it| run_lease(state, *it, worker).is_some());
     let commands = leased.map(|attempt| Command::DropRunLease { attempt, worker });
-    commands.filter(|command| state.counters.feature_level >= command.level()).collect()
+    commands.collect()
 }
 
 /// Returns the commands for a worker's [`releasable`](drigs_client::rpc::session::Report::releasable) attempts.
@@ -77,7 +75,7 @@ pub fn release_commands(
         (since_exit >= RELEASE_DELAY || has_results && !is_awaited)
             .then_some(Command::ReleasePart { attempt: id, worker, epoch })
     });
-    commands.filter(|command| state.counters.feature_level >= command.level()).collect()
+    commands.collect()
 }
 
 /// Returns the commands that record the stages of a worker's running attempts. They must follow the commands that start those.
@@ -105,7 +103,7 @@ pub fn stage_commands(
             (attempt.stop.is_none() || part.stage != AttemptStage::Setup)
                 .then_some(Command::SetStage { attempt: *id, worker, stage })
         });
-    commands.filter(|command| state.counters.feature_level >= command.level()).collect()
+    commands.collect()
 }
 
 /// Returns the commands that record the `progress` of a worker's coordinated attempts. They must follow the commands that start
@@ -138,7 +136,7 @@ pub(crate) fn warning_commands(
         let text = text.chars().take(Job::MAX_WARNING_CHARS).collect();
         Command::RecordWarning { attempt: *attempt, worker, text }
     });
-    commands.filter(|command| state.counters.feature_level >= command.level()).collect()
+    commands.collect()
 }
 
 /// Returns the commands that [hold](Hold::FOR_ROOM) the arrays whose results wait for room, so that their other tasks do not occupy
@@ -174,19 +172,6 @@ pub fn settle_command(state: &State, worker: WorkerId, settled: bool) -> Option<
     Some(Command::SettleWorker { worker, epoch: row.epoch })
 }
 
-/// Returns the command that stores a worker's supported features in the cluster state. Returns `None` if they are already stored,
-/// or if the controllers cannot store them yet. Workers that registered before a controller upgrade need this, because their
-/// features were not stored at registration.
-pub(crate) fn capabilities_command(
-    state: &State,
-    worker: WorkerId,
-    capabilities: Capabilities,
-) -> Option<Command> {
-    let row = state.workers.get(&worker).filter(|row| row.capabilities != capabilities)?;
-    let command = Command::SetCapabilities { worker, epoch: row.epoch, capabilities };
-    (state.counters.feature_level >= command.level()).then_some(command)
-}
-
 /// Returns the command that reinstates an attempt which was given up, if `report` has a result that the task can still take.
 fn reinstatement(state: &State, worker: WorkerId, report: &AttemptReport) -> Option<Command> {
     let &AttemptReport { attempt, epoch, ref phase } = report;
@@ -209,8 +194,7 @@ fn command_for(state: &State, worker: WorkerId, report: &AttemptReport) -> Optio
     let is_final = std::mem::take(&mut ending.is_final);
     let code = ending
         .cuda_code
-        .take()
-        .filter(|_| state.counters.feature_level >= drigs_core::level::USABLE_GPUS_LEVEL);
+        .take();
     if ending.reason == EndReason::StartFailed {
         let (job, is_mismatch) = (state.jobs.get(&attempt.task.job), code.is_some());
         ending.cuda_code = code.filter(|code| {
@@ -219,8 +203,7 @@ fn command_for(state: &State, worker: WorkerId, report: &AttemptReport) -> Optio
         ending.blameless = match is_mismatch {
             true => ending.cuda_code.is_some(),
             false => {
-                state.counters.feature_level >= WORKER_FAULTS_LEVEL
-                    && !is_final
+                !is_final
                     && may_try_elsewhere(state, attempt.task, worker)
             }
         };

@@ -1,5 +1,6 @@
 mod cluster;
 mod conformance;
+mod floor;
 mod harness;
 mod identity;
 mod keys;

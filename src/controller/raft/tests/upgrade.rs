@@ -1,10 +1,10 @@
-//! Tests of mixed-version clusters, in which the third replica supports only feature level 1.
+//! Tests of mixed-version clusters, in which the third replica supports only the floor.
 
 use std::sync::Arc;
 
 use super::harness::{Cluster, short_log, wait_until};
 use crate::raft::{Config, Fatal, OpenError, ProposeError, Raft};
-use drigs_core::level::FEATURE_LEVEL;
+use drigs_core::level::{FEATURE_LEVEL, FLOOR};
 use drigs_core::state::Command;
 
 const OLDEST: u64 = 3;
@@ -13,10 +13,12 @@ async fn mixed() -> Cluster {
     let tune = |config: &mut Config| {
         short_log(config);
         if config.node_id == OLDEST {
-            config.feature_level = 1;
+            config.feature_level = FLOOR;
         }
     };
-    Cluster::tuned(3, tune).await
+    let cluster = Cluster::tuned(3, tune).await;
+    raise_to(&cluster, FLOOR).await;
+    cluster
 }
 
 /// Makes the old replica support the current feature level from its next start.
@@ -32,9 +34,13 @@ async fn next_level(cluster: &Cluster) -> Option<u32> {
 
 /// Raises the feature level without checking that all members support it.
 async fn raise(cluster: &Cluster) {
+    raise_to(cluster, FEATURE_LEVEL).await;
+}
+
+async fn raise_to(cluster: &Cluster, level: u32) {
     wait_until("a leader raises the feature level", async || {
         let leader = cluster.leader().await;
-        let raised = Command::RaiseFeatureLevel { level: FEATURE_LEVEL };
+        let raised = Command::RaiseFeatureLevel { level };
         match cluster.raft(leader).propose(vec![raised]).await {
             Ok(_) => true,
             Err(ProposeError::NotLeader { .. } | ProposeError::Unknown) => false,
@@ -53,7 +59,7 @@ async fn level_rises_after_the_last_upgrade() {
     let mut cluster = mixed().await;
     cluster.submit(30).await;
     cluster.converge().await;
-    assert_eq!(next_level(&cluster).await, None, "one member supports only level 1");
+    assert_eq!(next_level(&cluster).await, None, "one member supports only the floor");
     upgrade(&mut cluster);
     cluster.stop(OLDEST).await;
     assert_eq!(next_level(&cluster).await, None, "an unreachable member may run any version");
@@ -113,7 +119,7 @@ async fn newer_snapshot_or_state_stops_an_old_replica() {
     cluster.stop(OLDEST).await;
 
     // The replica's stored state is now at the newer level.
-    cluster.tune = |config| config.feature_level = 1;
+    cluster.tune = |config| config.feature_level = FLOOR;
     let fatals = Arc::default();
     let Err(OpenError::Store(error)) = Raft::open(cluster.config(OLDEST, &fatals)).await else {
         panic!("the replica opened a state with an unsupported feature level")
@@ -128,7 +134,7 @@ async fn newer_snapshot_or_state_stops_an_old_replica() {
 async fn old_controller_cannot_join_an_upgraded_cluster() {
     let mut cluster = Cluster::started(1).await;
     raise(&cluster).await;
-    cluster.tune = |config| config.feature_level = 1;
+    cluster.tune = |config| config.feature_level = FLOOR;
     let address = cluster.start_new(2).await;
     wait_until("controller 1 is the leader", async || cluster.raft(1).leadership().borrow().is_me)
         .await;

@@ -39,7 +39,7 @@ export async function get(path, signal) {
 }
 
 /**
- * Like `get`, but returns null if the controller rejects the request, as one of an older version may.
+ * Like `get`, but returns null if the controller rejects the request.
  * @type {(path: string, signal: AbortSignal) => Promise<any>}
  */
 export const getOptional = (path, signal) => get(path, signal).catch((error) => (error.status < 500 ? null : Promise.reject(error)));

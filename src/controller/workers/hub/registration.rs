@@ -4,12 +4,12 @@ use super::sessions::Sessions;
 use crate::leadership::{reconcile, term::Term};
 use crate::raft::Raft;
 use drigs_client::rpc::session::{ControllerMessage, Hello, RegisterWorker, Welcome};
-use drigs_core::level::RECORDED_LEASES;
+use drigs_core::level::FLOOR_RELEASE;
 use drigs_core::model::{
-    Timestamp,
+    Capabilities, Timestamp,
     lineage::{Relation, relation},
 };
-use drigs_core::state::{Command, Event, Rejection, State};
+use drigs_core::state::{Command, Event, Rejection};
 
 /// A worker's clock skew in milliseconds: the leader's time minus the worker's wall clock time, measured when the worker connects.
 #[derive(Clone, Copy)]
@@ -39,6 +39,14 @@ pub async fn register(
     clock: ClockOffset,
 ) -> Result<Welcome, ControllerMessage> {
     let refuse = |reason: String, retry: bool| ControllerMessage::Refused { reason, retry };
+    let RegisterWorker { capabilities, version, .. } = &hello.registration;
+    // An older worker would silently ignore some of a job's options.
+    if !capabilities.contains(Capabilities::ALL) {
+        let reason = format!(
+            "this worker runs DRIGS {version}, and the controllers need {FLOOR_RELEASE} or later: install their release and restart the worker. On a machine of a lab, run `sudo drigs join --program FILE`"
+        );
+        return Err(refuse(reason, false));
+    }
     let raft = sessions.raft();
     let cluster_id = raft.cluster_id();
     if let Some(worker_cluster) = &hello.cluster_id {
@@ -58,9 +66,7 @@ pub async fn register(
     }
     let mut commands = unreported_results(raft, hello);
     clock.correct_end_times(&mut commands);
-    let level = raft.read(|state| state.counters.feature_level);
-    let lease = raft.read(records_leases).then_some(term.lease.length);
-    let mut registration = hello.registration.clone().for_level(level);
+    let (mut registration, lease) = (hello.registration.clone(), Some(term.lease.length));
     let (protection, gpus) =
         raft.read(|state| (state.settings().protection, state.settings().gpus.clone()));
     // A worker that has just started does not know the rules yet.
@@ -131,8 +137,4 @@ fn unreported_results(raft: &Raft, hello: &Hello) -> Vec<Command> {
         let known = state.worker_of(hello.registration.uuid);
         known.map_or_else(Vec::new, |(id, _)| reconcile::commands_for(state, id, &hello.owed))
     })
-}
-
-pub fn records_leases(state: &State) -> bool {
-    state.counters.feature_level >= RECORDED_LEASES
 }

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use tracing::{info, warn};
 use uuid::Uuid;
 
-use super::registration::{ClockOffset, records_leases};
+use super::registration::ClockOffset;
 use super::sessions::Sessions;
 use crate::leadership::{reconcile, term::Term};
 use crate::workers::{assignment_limit, deletions};
@@ -17,7 +17,7 @@ use drigs_client::rpc::{
     session::{ControllerMessage, Hello, Report, Welcome, WorkerMessage},
 };
 use drigs_core::model::{
-    AssignmentStamp, Assignments, AttemptId, Capabilities, GpuUsage, IndexSet, TokenName, WorkerId,
+    AssignmentStamp, Assignments, AttemptId, GpuUsage, IndexSet, TokenName, WorkerId,
 };
 use drigs_core::scheduler::preparation;
 use drigs_core::state::Command;
@@ -29,7 +29,6 @@ pub struct Session {
     principal: WorkerPrincipal,
     clock: ClockOffset,
     incarnation: Uuid,
-    capabilities: Capabilities,
     hub: Arc<Sessions>,
     term: Arc<Term>,
     outbound: mpsc::Sender<ControllerMessage>,
@@ -64,7 +63,6 @@ impl Session {
             principal,
             clock,
             incarnation: hello.incarnation,
-            capabilities: hello.registration.capabilities,
             hub,
             term,
             outbound,
@@ -175,7 +173,6 @@ impl Session {
                 &report.attempts,
             ));
             commands.extend(reconcile::settle_command(state, self.worker, report.settled));
-            commands.extend(reconcile::capabilities_command(state, self.worker, self.capabilities));
             commands
         });
         commands.extend(self.hub.successors(self.worker, &commands).unwrap_or_default());
@@ -236,7 +233,7 @@ impl Session {
             });
             let version = state.assignment_version(self.worker);
             let row = state.workers.get(&self.worker)?;
-            let is_recorded = !records_leases(state) || row.lease >= lease.length;
+            let is_recorded = row.lease >= lease.length;
             let renewal = reconcile::renewal_grant(row, &members);
             let limit = |all| assignment_limit::limit(state, self.worker, all, &self.sent.attempts);
             let orders = || reconcile::orders_at(state, self.worker, lease, now).map(limit);
@@ -284,7 +281,6 @@ impl Session {
         });
         let Some(jobs) = changed else { return true };
         self.sent.deleted_jobs.clone_from(&jobs);
-        !self.capabilities.contains(Capabilities::DELETION)
-            || self.outbound.send(ControllerMessage::DeletedJobs(jobs)).await.is_ok()
+        self.outbound.send(ControllerMessage::DeletedJobs(jobs)).await.is_ok()
     }
 }

@@ -9,7 +9,7 @@ use crate::{
     logs::output::last_attempt,
 };
 use drigs_client::api::{ApiError, ErrorKind};
-use drigs_core::model::{Attempt, AttemptId, Capabilities, Part, UserName, Worker};
+use drigs_core::model::{Attempt, AttemptId, Part, UserName, Worker};
 use drigs_core::state::State;
 
 /// Returns the job's owner and the attempt `id`, which is `None` if it is an earlier one than the state records.
@@ -80,9 +80,6 @@ fn reachable(state: &State, id: AttemptId, worker: Option<&Worker>) -> Result<Uu
         Some(_) if state.is_data_deleted(job) => format!("the data of job {job} was deleted"),
         Some(worker) if !worker.is_connected() => {
             format!("worker {} is not connected; see `drigs workers`", worker.name)
-        }
-        Some(worker) if !worker.capabilities.contains(Capabilities::EXACT_RESULTS) => {
-            format!("worker {} is too old to send a finished job's files: upgrade it", worker.name)
         }
         Some(worker) => return Ok(worker.uuid),
     }))

@@ -215,18 +215,6 @@ pub struct InputTree {
 }
 
 impl BlobChange {
-    pub(crate) fn is_about_output_files(&self) -> bool {
-        match self {
-            BlobChange::Commit(it) | BlobChange::CommitPart(it) => it.kind == BlobKind::Output,
-            BlobChange::CommitGang(it) => it.kind == BlobKind::Output,
-            BlobChange::Delete { kind, .. } => *kind == Some(BlobKind::Output),
-            BlobChange::Expire { .. } | BlobChange::AdvanceGcEpoch { .. } => false,
-            BlobChange::Attach(_)
-            | BlobChange::Await { .. }
-            | BlobChange::Provide { .. }
-            | BlobChange::Refuse { .. } => true,
-        }
-    }
 }
 
 impl BlobHash {

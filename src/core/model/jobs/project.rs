@@ -160,7 +160,7 @@ impl Project {
     pub const MAX_NAME: usize = 255;
 
     /// Whether the environment cannot be built below [`ENVIRONMENTS_LEVEL`](crate::level::ENVIRONMENTS_LEVEL).
-    pub fn needs_environments_level(&self) -> bool {
+    fn needs_environments_level(&self) -> bool {
         use DependencyFormat::{Pylock, Setuptools, ToolLock};
         self.environment.as_ref().is_some_and(|it| {
             it.has_options()
@@ -174,15 +174,6 @@ impl Project {
     /// Whether the job has an option that changes which builds are reused.
     pub fn has_build_options(&self) -> bool {
         self.environment.as_ref().is_some_and(|it| it.build_once || it.rebuild)
-    }
-
-    /// Whether there is something for [`JobSpec::remove_origin_details`](crate::model::JobSpec::remove_origin_details) to remove.
-    pub fn has_origin_details(&self) -> bool {
-        !self.left_out.is_empty() || self.git.as_ref().is_some_and(|it| it.history.is_some())
-    }
-
-    pub fn has_submodules(&self) -> bool {
-        self.git.iter().flat_map(|it| &it.history).any(|it| !it.submodules.is_empty())
     }
 
     /// Whether the worker has something to do before the job's command starts.

@@ -173,11 +173,6 @@ impl Remote {
         self.service.as_ref().is_some_and(|service| service.keep_prefix)
     }
 
-    /// Whether the job is a model, or a service that sleeps.
-    pub fn needs_serving_level(&self) -> bool {
-        self.service.as_ref().is_some_and(|it| it.model.is_some() || it.sleep_after.is_some())
-    }
-
     /// Whether the job would start from the beginning on a worker without [`Capabilities::OUTPUT_FILES`].
     pub fn depends_on_output_files(&self) -> bool {
         self.resumable || (self.resume_output.is_some() && !self.checkpoint_sync)

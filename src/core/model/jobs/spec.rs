@@ -389,29 +389,12 @@ impl JobSpec {
         self.project.get_or_insert_default()
     }
 
-    /// Removes the commit's history and the paths that the upload left out, without which an older cluster runs the job as before.
-    pub fn remove_origin_details(&mut self) {
-        let Some(project) = &mut self.project else { return };
-        project.left_out.clear();
-        project.git.iter_mut().for_each(|git| git.history = None);
-        self.project.take_if(|project| **project == NO_PROJECT);
-    }
-
     /// Removes the job's [added files](Project::added_files), and returns them.
     pub fn take_added_files(&mut self) -> Vec<String> {
         let paths = self.project.as_mut().map(|it| std::mem::take(&mut it.added_files));
         let paths = paths.unwrap_or_default();
         self.project.take_if(|project| !paths.is_empty() && **project == NO_PROJECT);
         paths
-    }
-
-    /// Removes what clients add unasked from [`BUILDS_LEVEL`](crate::level::BUILDS_LEVEL) on.
-    pub fn remove_build_hints(&mut self) {
-        self.remote.iter_mut().for_each(|it| it.file_times = None);
-        self.project
-            .iter_mut()
-            .flat_map(|it| &mut it.environment)
-            .for_each(|it| it.rerun_of = None);
     }
 
     /// Removes the job's Git commit, and returns it.
@@ -515,21 +498,8 @@ impl JobSpec {
     /// Returns the features that the scheduler demands of a worker. They exceed [`required_capabilities`](Self::required_capabilities),
     /// which `apply` checks, and which therefore cannot change for a job that older controllers accept.
     pub fn placement_capabilities(&self) -> Capabilities {
-        let has_placeholder = |sweep: &Sweep| {
-            self.task_paths().any(|path| sweep.parameters_in(path).next().is_some())
-        };
         let has_path = self.uses_container() && self.container.iter().any(|it| it.is_path());
-        let when = |used, capability| if used { capability } else { Capabilities::NONE };
-        self.required_capabilities()
-            | when(self.sweep.as_deref().is_some_and(has_placeholder), Capabilities::EXACT_RESULTS)
-            | when(has_path, Capabilities::APPTAINER)
-    }
-
-    /// Whether the job can go wrong on several nodes unless its attempts are [coordinated](crate::model::Attempt::is_coordinated).
-    pub(crate) fn needs_coordination(&self) -> bool {
-        self.remote().checkpoint_sync
-            || self.checkpoint.as_ref().is_some_and(|it| it.notice.is_some())
-            || self.distribution.as_ref().is_some_and(|it| it.stall_after.is_some())
+        self.required_capabilities() | if has_path { Capabilities::APPTAINER } else { Capabilities::NONE }
     }
 
     /// Returns the paths that may have a sweep's placeholders: those of the artifacts, the results, the checkpoints and the standard streams.

@@ -120,13 +120,6 @@ pub fn chooses_interpreter(env: &Variables) -> bool {
         .any(|name| env.contains_key(*name))
 }
 
-/// Whether a warning is that of a controller before [`EXISTING_LABS`](crate::level::EXISTING_LABS) about a variable that the client
-/// has added.
-pub fn is_about_origin(warning: &str) -> bool {
-    let name = warning.strip_prefix("your ").and_then(|it| it.split(' ').next());
-    name.is_some_and(|name| [DEFAULT_CPUS, DIRECTORY_ID, SHELL_VARIABLES].contains(&name))
-}
-
 /// Removes the job's variables that have the name of one of its secrets. `--export ALL` would otherwise store the submitter's
 /// copy of a secret unencrypted.
 pub fn remove_secret_values(spec: &mut JobSpec) {

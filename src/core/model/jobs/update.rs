@@ -131,11 +131,6 @@ impl JobUpdate {
         Ok(spec)
     }
 
-    /// Whether this update changes the job's name or comment.
-    pub fn changes_description(&self) -> bool {
-        self.name.is_some() || self.comment.is_some()
-    }
-
     fn describe(&self, spec: &mut JobSpec) {
         if let Some(name) = &self.name {
             if let Some(variable) =

@@ -1,4 +1,4 @@
-//! Features that only newer versions of the worker support.
+//! The features of a worker: those of its version, and the programs that it has.
 
 use std::{fmt, ops::BitOr};
 
@@ -47,6 +47,7 @@ impl Capabilities {
     pub const BUILDS: Self = Self(131_072);
     /// The worker supports `--results`.
     pub const RESULT_LOGS: Self = Self(262_144);
+    /// The features that depend on the version alone. A leader refuses a worker that lacks one; old log entries have such workers.
     pub const ALL: Self = Self(
         Self::STREAMS.0
             | Self::BLOBS.0
@@ -57,7 +58,12 @@ impl Capabilities {
             | Self::DELETION.0
             | Self::EXACT_RESULTS.0
             | Self::PROJECTS.0
-            | Self::ENVIRONMENTS.0,
+            | Self::ENVIRONMENTS.0
+            | Self::PREPARATION.0
+            | Self::GANGS.0
+            | Self::OUTPUT_FILES.0
+            | Self::BUILDS.0
+            | Self::RESULT_LOGS.0,
     );
 
     pub fn contains(self, other: Self) -> bool {
@@ -68,7 +74,7 @@ impl Capabilities {
     pub(crate) fn remedy(self) -> String {
         match self.without(Self::UV | Self::PIXI | Self::APPTAINER) {
             Self::NONE => format!("the program {self} (see `drigs doctor` there)"),
-            features => format!("a DRIGS upgrade to support {features}"),
+            _ => String::from("a DRIGS upgrade"),
         }
     }
 

@@ -3,12 +3,12 @@
 use super::unavailable_gpus::unavailable_gpus;
 use crate::{
     model::{
-        Blocker, Capabilities, Condition, EndReason, Job, JobId, Layout, Millis, Reservation,
-        Sort as _, TaskId, TaskStatus, Timestamp, WaitReason, Worker, WorkerId, counted,
+        Blocker, Condition, EndReason, Job, JobId, Layout, Millis, Reservation,
+        Sort as _, TaskId, TaskStatus, Timestamp, WaitReason, WorkerId, counted,
     },
     scheduler::{
         Reasons,
-        avoidance::{job_class, too_old_to_restore},
+        avoidance::job_class,
         capacity::{Allocation, allocations},
         class::JobClass,
         format::{MAX_LISTED, expected_time, latest_time, more, names, relative_time},
@@ -33,31 +33,6 @@ pub(super) struct Waiting<'a> {
 
 impl Waiting<'_> {
     pub fn describe(&self, reason: WaitReason) -> Vec<String> {
-        let mut lines = self.describe_reason(reason);
-        if reason == WaitReason::Infeasible || reason.needs_capacity() {
-            lines.extend(self.upgrade(lines.is_empty()));
-        }
-        lines
-    }
-
-    /// Names the workers that the job could use if they supported coordinated attempts.
-    fn upgrade(&self, is_only_cause: bool) -> Option<String> {
-        let class = JobClass::new(self.state, &self.job.spec);
-        let is_needed = class.request.gang_capabilities != Capabilities::NONE
-            || !too_old_to_restore(self.state, self.id, self.job).is_empty();
-        let class = is_needed.then(|| class.without_coordination())?;
-        let is_old = |it: &Worker| !it.capabilities.contains(Capabilities::GANGS);
-        let old = self.state.workers.iter().filter(|(_, it)| is_old(it) && class.admits(it));
-        let old = Vec::from_iter(old.map(|(id, _)| id));
-        let names = (!old.is_empty()).then(|| names(self.state, old))?;
-        let effect = if is_only_cause { "waits for" } else { "may start sooner after" };
-        Some(format!(
-            "the job {effect} a DRIGS upgrade on {names}, to support {}",
-            Capabilities::GANGS
-        ))
-    }
-
-    fn describe_reason(&self, reason: WaitReason) -> Vec<String> {
         let Waiting { state, now, id, .. } = *self;
         match reason {
             WaitReason::Held => self.held(),

@@ -69,8 +69,7 @@ fn dependencies_and_begin_times() {
 #[test]
 fn quotas_and_reservations() {
     check(
-        "level 3
-         user ann max-gpus 1
+        "user ann max-gpus 1
          worker a gpus 2xA100:80G
          job one gpus 1 limit 1h
          job two gpus 1 limit 1h
@@ -78,7 +77,6 @@ fn quotas_and_reservations() {
          job three user bob gpus 2 limit 3h
          starts",
         expect![[r#"
-            feature level 3
             1: -
             2: starts at 13:00:00
             3: starts at 18:00:00
@@ -89,15 +87,13 @@ fn quotas_and_reservations() {
 #[test]
 fn a_preempted_job_stops_and_runs_again() {
     check(
-        "level 3
-         worker a cpus 1
+        "worker a cpus 1
          job low limit 2h preemptible grace 30s
          follow
          job urgent limit 1h prio 5
          job last limit 1h
          starts",
         expect![[r#"
-            feature level 3
             1.0 -> a
             2: starts at 12:00:30
             3: starts at 15:00:30
@@ -134,8 +130,7 @@ fn without_time_limits_only_a_lower_bound_is_known() {
 #[test]
 fn earlier_run_times_replace_a_missing_limit() {
     check(
-        "level 3
-         worker a cpus 1
+        "worker a cpus 1
          job train
          follow
          start 1.0.1
@@ -150,7 +145,6 @@ fn earlier_run_times_replace_a_missing_limit() {
          +30m
          starts",
         expect![[r#"
-            feature level 3
             1.0 -> a
             1.0.1 started
             1.0.1 ended: SUCCESS

@@ -461,8 +461,7 @@ fn running_starting_and_finished_tasks() {
 #[test]
 fn job_waits_for_a_worker_that_supports_its_features() {
     check(
-        "level 9
-         worker old
+        "worker old
          job filler cpus 8 preemptible
          follow
          job train artifacts service chat prio 9
@@ -475,7 +474,6 @@ fn job_waits_for_a_worker_that_supports_its_features() {
          upgrade idle
          plan",
         expect![[r#"
-            feature level 9
             1.0 -> old
             1 wait: INFEASIBLE
             2: QUEUED INFEASIBLE

@@ -8,7 +8,6 @@ use super::check;
 fn the_user_with_less_past_usage_goes_first() {
     check(
         "
-        level 10
         policy fair-share
         worker a gpus 1xT4:16G
         job past user ann gpus 1
@@ -21,7 +20,6 @@ fn the_user_with_less_past_usage_goes_first() {
         plan
         ",
         expect![[r#"
-            feature level 10
             1.0 -> a gpu 0
             2: QUEUED RESOURCES
               1 worker (a): insufficient GPUs (1 requested, 0 free)
@@ -42,7 +40,6 @@ fn the_user_with_less_past_usage_goes_first() {
 fn running_attempts_count_and_old_usage_decays() {
     check(
         "
-        level 10
         policy fair-share half-life 1d
         worker a gpus 2xT4:16G
         job old user ann gpus 2
@@ -60,7 +57,6 @@ fn running_attempts_count_and_old_usage_decays() {
         plan
         ",
         expect![[r#"
-            feature level 10
             1.0 -> a gpu 0 gpu 1
             1.0.1 ended: SUCCESS
             task 1.0 finished: SUCCESS
@@ -78,7 +74,6 @@ fn running_attempts_count_and_old_usage_decays() {
 fn users_without_usage_take_turns_by_weight() {
     check(
         "
-        level 10
         policy fair-share
         worker a cpus 64 gpus 6xT4:16G
         user bob weight 2
@@ -87,7 +82,6 @@ fn users_without_usage_take_turns_by_weight() {
         plan
         ",
         expect![[r#"
-            feature level 10
             1.0 -> a gpu 0
             2.0 -> a gpu 1
             2.1 -> a gpu 2
@@ -103,7 +97,6 @@ fn users_without_usage_take_turns_by_weight() {
 fn queues_are_ranked_before_their_users() {
     check(
         "
-        level 10
         policy fair-share
         worker a gpus 1xT4:16G
         queue lab weight 3
@@ -121,7 +114,6 @@ fn queues_are_ranked_before_their_users() {
         plan
         ",
         expect![[r#"
-            feature level 10
             1.0 -> a gpu 0
             1.0.1 ended: SUCCESS
             task 1.0 finished: SUCCESS
@@ -147,7 +139,6 @@ fn queues_are_ranked_before_their_users() {
 fn the_dominant_resource_decides() {
     check(
         "
-        level 10
         policy fair-share
         worker a cpus 8 gpus 4xT4:16G
         job cpus user ann cpus 6
@@ -162,7 +153,6 @@ fn the_dominant_resource_decides() {
         plan
         ",
         expect![[r#"
-            feature level 10
             1.0 -> a
             2.0 -> a gpu 0 gpu 1
             1.0.1 started
@@ -182,7 +172,6 @@ fn the_dominant_resource_decides() {
 fn a_large_job_reserves_the_gpus_of_other_users_instead_of_its_own() {
     check(
         "
-        level 10
         policy fair-share
         worker a gpus 2xT4:16G
         worker b gpus 2xT4:16G
@@ -195,7 +184,6 @@ fn a_large_job_reserves_the_gpus_of_other_users_instead_of_its_own() {
         plan
         ",
         expect![[r#"
-            feature level 10
             1.0.1 placed
             2.0.1 placed
             1 wait: RESOURCES

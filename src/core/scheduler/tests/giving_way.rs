@@ -15,8 +15,7 @@ use crate::{
 /// Job 2 waits for job 1, and job 3 has borrowed the other GPU and is in its setup.
 fn borrowed(first: &str, borrower: &str) -> Fixture {
     fixture(&format!(
-        "level 21
-         worker a cpus 8 gpus 2xT4:16G prepares
+        "worker a cpus 8 gpus 2xT4:16G capable
          dataset create ann d k1 stored tree 1M
          job first gpus 1 {first}
          follow
@@ -56,7 +55,7 @@ fn an_attempt_that_gave_way_says_to_whom() {
     ] {
         let mut lab = borrowed("", "limit 5s");
         assert!(lab.run("explain 2").contains("ends at most 35s after its downloads and setup"));
-        run(&mut lab, &format!("level 22\n{cause}\nfollow\nend 3.0.1 PREEMPTED"));
+        run(&mut lab, &format!("{cause}\nfollow\nend 3.0.1 PREEMPTED"));
         let task = lab.world.state.tasks.get(&TaskId { job: JobId(3), index: 0 }).unwrap();
         assert!(format!("{task:?}").contains(&format!("gave way to {other} before")), "{task:?}");
     }
@@ -64,7 +63,7 @@ fn an_attempt_that_gave_way_says_to_whom() {
 
 #[test]
 fn a_task_without_room_tries_every_worker_and_never_fails() {
-    let mut lab = fixture("level 22\nworker a cpus 1\nworker b cpus 2\nworker c cpus 4\njob large");
+    let mut lab = fixture("worker a cpus 1\nworker b cpus 2\nworker c cpus 4\njob large");
     let (task, mut tried) = (TaskId { job: JobId(1), index: 0 }, Vec::new());
     for number in 1..=40 {
         run(&mut lab, "+10m\nfollow");
@@ -93,8 +92,7 @@ fn a_command_that_has_begun_is_not_stopped() {
 #[test]
 fn a_job_that_overtook_no_other_keeps_its_gpu_during_its_setup() {
     let mut lab = fixture(
-        "level 21
-         worker a cpus 8 gpus 2xT4:16G prepares
+        "worker a cpus 8 gpus 2xT4:16G capable
          dataset create ann d k1 stored tree 1M
          job first gpus 1 dataset d limit 5s
          follow
@@ -128,8 +126,7 @@ fn a_reservation_stops_only_what_is_in_its_way_and_may_be_stopped() {
     ];
     for (flags, stage, expected) in cases {
         let mut lab = fixture(&format!(
-            "level 21
-             worker a cpus 8 gpus 2xT4:16G prepares
+            "worker a cpus 8 gpus 2xT4:16G capable
              dataset create bob d k1 stored tree 1M
              job other user bob gpus 1 {flags}
              follow

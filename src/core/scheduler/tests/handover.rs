@@ -14,7 +14,7 @@ use crate::{
 
 fn stalled(lines: &str) -> Fixture {
     fixture(&format!(
-        "worker a gpus 2xT4:16G prepares
+        "worker a gpus 2xT4:16G capable
          dataset create ann d k1 stored tree 1M
          job cold gpus 2 dataset d prio 5
          follow
@@ -62,7 +62,7 @@ fn only_a_suitable_job_gets_the_gpus() {
 
 #[test]
 fn a_task_hands_over_once_and_is_then_first_in_the_queue() {
-    let mut it = stalled("level 21\njob j gpus 2 prio 5 array 0-99");
+    let mut it = stalled("job j gpus 2 prio 5 array 0-99");
     assert_eq!(hand_over(&mut it), [2]);
     assert!(it.run("explain 1").contains("1 task gave way to other jobs before starting"));
     run(&mut it, "end 2.0.1 ok");

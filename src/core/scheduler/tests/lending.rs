@@ -19,7 +19,7 @@ const WAITING: &str = "worker a cpus 8 gpus 4xT4:16G
 
 pub(super) fn fixture(script: &str) -> Fixture {
     let mut fixture = Fixture::default();
-    run(&mut fixture, &format!("level 20\n{script}"));
+    run(&mut fixture, script);
     fixture
 }
 
@@ -67,8 +67,7 @@ fn runs(fixture: &Fixture, job: u64) -> bool {
 fn a_loan_is_preempted_only_once_the_lender_can_start() {
     check(
         &format!(
-            "level 20
-             {WAITING}
+            "{WAITING}
              job plain gpus 1
              explain 3
              job sweep gpus 1 array 0-3 preemptible
@@ -83,7 +82,6 @@ fn a_loan_is_preempted_only_once_the_lender_can_start() {
              follow"
         ),
         expect![[r#"
-            feature level 20
             1.0 -> a gpu 0
             3: QUEUED RESERVED, 1 ahead
               resources on a are reserved for job 2, which is ahead in the queue

@@ -7,8 +7,7 @@ use super::check;
 #[test]
 fn an_exclusive_job_waits_for_an_idle_worker_and_takes_all_of_it() {
     check(
-        "level 11
-         worker a cpus 4 gpus 2xT4:16G
+        "worker a cpus 4 gpus 2xT4:16G
          job small
          follow
          job whole exclusive all-memory
@@ -19,7 +18,6 @@ fn an_exclusive_job_waits_for_an_idle_worker_and_takes_all_of_it() {
          follow
          explain 3",
         expect![[r#"
-            feature level 11
             1.0 -> a
             1 wait: RESOURCES
             1 wait: RESERVED
@@ -44,13 +42,11 @@ fn an_exclusive_job_waits_for_an_idle_worker_and_takes_all_of_it() {
 #[test]
 fn an_exclusive_job_stays_within_its_gpu_quota() {
     check(
-        "level 11
-         worker a cpus 4 gpus 2xT4:16G
+        "worker a cpus 4 gpus 2xT4:16G
          user ann max-gpus 1
          job whole exclusive gpus 1
          follow",
         expect![[r#"
-            feature level 11
             1.0 -> a gpu 0
         "#]],
     );
@@ -59,8 +55,7 @@ fn an_exclusive_job_stays_within_its_gpu_quota() {
 #[test]
 fn all_memory_waits_for_jobs_that_hold_memory() {
     check(
-        "level 11
-         worker a
+        "worker a
          job small mem 1G
          job whole all-memory
          follow
@@ -68,7 +63,6 @@ fn all_memory_waits_for_jobs_that_hold_memory() {
          end 1.0.1 ok
          follow",
         expect![[r#"
-            feature level 11
             1.0 -> a
             1 wait: PRIORITY
             2: QUEUED RESOURCES
@@ -86,8 +80,7 @@ fn all_memory_waits_for_jobs_that_hold_memory() {
 #[test]
 fn a_required_worker_is_awaited_while_others_are_free() {
     check(
-        "level 11
-         worker a
+        "worker a
          worker b
          worker c
          job busy cpus 8 require c
@@ -99,7 +92,6 @@ fn a_required_worker_is_awaited_while_others_are_free() {
          job lost nodes 2 require d
          infeasible 3",
         expect![[r#"
-            feature level 11
             1.0 -> c
             1 wait: RESOURCES
             1.0.1 ended: SUCCESS
@@ -114,8 +106,7 @@ fn a_required_worker_is_awaited_while_others_are_free() {
 #[test]
 fn preemption_frees_the_required_worker() {
     check(
-        "level 11
-         worker a
+        "worker a
          worker b
          worker c
          job low array 0-2 cpus 8 preemptible
@@ -123,7 +114,6 @@ fn preemption_frees_the_required_worker() {
          job high prio 5 nodes 2 cpus 8 require c
          follow",
         expect![[r#"
-            feature level 11
             1.0 -> a
             1.1 -> b
             1.2 -> c
@@ -138,8 +128,7 @@ fn preemption_frees_the_required_worker() {
 #[test]
 fn features_match_label_keys_and_values() {
     check(
-        "level 11
-         worker a label gpu=a100
+        "worker a label gpu=a100
          worker b label gpu=h100 label nvlink=yes
          job both features h100&nvlink
          job either features v100 features gpu=a100
@@ -147,7 +136,6 @@ fn features_match_label_keys_and_values() {
          follow
          explain 3",
         expect![[r#"
-            feature level 11
             1.0 -> b
             2.0 -> a
             1 wait: INFEASIBLE
@@ -160,13 +148,11 @@ fn features_match_label_keys_and_values() {
 #[test]
 fn the_nodes_of_a_job_with_steps_are_ordered_by_name() {
     check(
-        "level 11
-         worker g10 capable
+        "worker g10 capable
          worker g9 capable
          job pair steps nodes 2 require g10
          follow",
         expect![[r#"
-            feature level 11
             1.0 -> g9 + g10 ranks 1..2
         "#]],
     );

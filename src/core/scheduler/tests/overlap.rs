@@ -17,7 +17,7 @@ use crate::{
     state::{Command, testing::property_config},
 };
 
-const ONE_GPU: &str = "worker a cpus 1 gpus 1xT4:16G prepares
+const ONE_GPU: &str = "worker a cpus 1 gpus 1xT4:16G capable
     job first gpus 1 artifacts
     follow
     start 1.0.1";
@@ -89,7 +89,7 @@ fn a_job_prefers_the_worker_of_a_large_input_without_waiting_for_it() {
 #[test]
 fn a_preparation_lasts_from_the_forecast_until_its_job_no_longer_needs_the_worker() {
     let mut it = fixture(&format!(
-        "{ONE_GPU}\n+1m\nworker b cpus 1 gpus 1xT4:16G prepares\njob second gpus 1\nfollow\nstart 2.0.1
+        "{ONE_GPU}\n+1m\nworker b cpus 1 gpus 1xT4:16G capable\njob second gpus 1\nfollow\nstart 2.0.1
          job x gpus 1 files x 1M\njob y gpus 1 files y 1M\njob z gpus 1 files z 1M"
     ));
     let first = prepare(&it, &Preparations::new(), 0);
@@ -145,7 +145,7 @@ proptest! {
         jobs in prop::collection::vec(select(&["gpus 1", "gpus 2 preemptible", "gpus 1 array 0-2", "gpus 2 nodes 2 preemptible", "gpus 2 prio 9", ""][..]), 1..8),
         choices in prop::collection::vec(0..64usize, 64),
     ) {
-        let mut it = fixture(&format!("policy {order}\nworker a cpus 2 gpus 2xT4:16G prepares\nworker b cpus 2 gpus 2xT4:16G prepares"));
+        let mut it = fixture(&format!("policy {order}\nworker a cpus 2 gpus 2xT4:16G capable\nworker b cpus 2 gpus 2xT4:16G capable"));
         let (mut jobs, mut prepared) = (jobs.into_iter(), Preparations::new());
         for (step, choice) in (0..1000).zip(choices.into_iter().cycle()) {
             jobs.next().into_iter().for_each(|job| run(&mut it, &format!("job j {job} files x 1M")));

@@ -293,8 +293,7 @@ fn a_job_must_end_before_its_worker_shuts_down() {
 #[test]
 fn no_preemption_if_the_victim_would_be_scheduled_first() {
     check(
-        "level 3
-         policy fifo
+        "policy fifo
          worker a cpus 8 gpus 2xA100:80G
          job early gpus 1 preemptible
          job early gpus 1 preemptible
@@ -308,7 +307,6 @@ fn no_preemption_if_the_victim_would_be_scheduled_first() {
          policy priority
          follow",
         expect![[r#"
-            feature level 3
             1.0 -> a gpu 0
             2.0 -> a gpu 1
             1.0.1 started
@@ -331,8 +329,7 @@ fn no_preemption_if_the_victim_would_be_scheduled_first() {
 #[test]
 fn quota_is_reported_behind_an_equivalent_job() {
     check(
-        "level 3
-         user bob max-gpus 1
+        "user bob max-gpus 1
          worker a cpus 8 gpus 2xA100:80G
          job first gpus 2 limit 1h
          follow
@@ -342,7 +339,6 @@ fn quota_is_reported_behind_an_equivalent_job() {
          explain 2
          explain 3",
         expect![[r#"
-            feature level 3
             1.0 -> a gpu 0 gpu 1
             1.0.1 started
             2: QUEUED RESOURCES, starts at 13:00:00
@@ -357,8 +353,7 @@ fn quota_is_reported_behind_an_equivalent_job() {
 #[test]
 fn higher_priority_preempts_lower_priority() {
     check(
-        "level 3
-         worker a cpus 8 gpus 4xA100:80G
+        "worker a cpus 8 gpus 4xA100:80G
          job firm gpus 1
          job first gpus 1 preemptible grace 30s
          +1m
@@ -380,7 +375,6 @@ fn higher_priority_preempts_lower_priority() {
          follow
          show",
         expect![[r#"
-            feature level 3
             1.0 -> a gpu 0
             2.0 -> a gpu 1
             3.0 -> a gpu 2
@@ -428,8 +422,7 @@ fn higher_priority_preempts_lower_priority() {
 #[test]
 fn a_queue_gets_its_guaranteed_gpus_back() {
     check(
-        "level 3
-         worker a cpus 8 gpus 4xA100:80G
+        "worker a cpus 8 gpus 4xA100:80G
          queue ours guaranteed 2
          job borrower array 0-9 gpus 1 preemptible
          follow
@@ -439,7 +432,6 @@ fn a_queue_gets_its_guaranteed_gpus_back() {
          end 1.1.1 signal 15
          follow",
         expect![[r#"
-            feature level 3
             1.0 -> a gpu 0
             1.1 -> a gpu 1
             1.2 -> a gpu 2
@@ -462,8 +454,7 @@ fn a_queue_gets_its_guaranteed_gpus_back() {
 #[test]
 fn a_gang_is_preempted_on_all_nodes_up_to_the_limit() {
     check(
-        "level 3
-         policy preemptions 1
+        "policy preemptions 1
          worker a cpus 1
          worker b cpus 1
          job gang nodes 2 preemptible
@@ -481,7 +472,6 @@ fn a_gang_is_preempted_on_all_nodes_up_to_the_limit() {
          job again prio 1
          follow",
         expect![[r#"
-            feature level 3
             1.0 -> a + b ranks 1..2
             1.0.1 started
             start 1.0.1 on b: nothing
@@ -505,8 +495,7 @@ fn a_gang_is_preempted_on_all_nodes_up_to_the_limit() {
 #[test]
 fn the_shortest_remaining_service_goes_first() {
     check(
-        "level 3
-         policy srsf
+        "policy srsf
          worker a cpus 8 gpus 2xA100:80G
          job long gpus 2 limit 10h preemptible
          follow
@@ -518,7 +507,6 @@ fn the_shortest_remaining_service_goes_first() {
          end 1.0.1 signal 15
          follow",
         expect![[r#"
-            feature level 3
             1.0 -> a gpu 0 gpu 1
             1.0.1 started
             preempt 1.0.1
@@ -535,8 +523,7 @@ fn the_shortest_remaining_service_goes_first() {
 #[test]
 fn preemptible_jobs_may_use_reserved_capacity_under_srsf() {
     check(
-        "level 3
-         policy srsf
+        "policy srsf
          worker a cpus 8 gpus 4xA100:80G
          job runs gpus 2 limit 10h
          follow
@@ -546,7 +533,6 @@ fn preemptible_jobs_may_use_reserved_capacity_under_srsf() {
          job yielding gpus 1 limit 21h preemptible
          follow",
         expect![[r#"
-            feature level 3
             1.0 -> a gpu 0 gpu 1
             1.0.1 started
             4.0 -> a gpu 2
@@ -560,8 +546,7 @@ fn preemptible_jobs_may_use_reserved_capacity_under_srsf() {
 #[test]
 fn no_preemption_on_workers_that_the_job_cannot_use() {
     check(
-        "level 3
-         worker a cpus 2 leaves 12:30:00
+        "worker a cpus 2 leaves 12:30:00
          worker b cpus 2
          book demo b for ann from 12:00:00 until 14:00:00
          job brief user bob cpus 2 limit 10m preemptible
@@ -572,7 +557,6 @@ fn no_preemption_on_workers_that_the_job_cannot_use() {
          follow
          explain 3",
         expect![[r#"
-            feature level 3
             1.0 -> a
             2.0 -> b
             2 wait: RESOURCES
@@ -608,8 +592,7 @@ fn no_backfill_reservation_on_a_worker_that_shuts_down() {
 #[test]
 fn priority_does_not_preempt_guaranteed_gpus() {
     check(
-        "level 3
-         policy preemptions 1000
+        "policy preemptions 1000
          worker a cpus 8 gpus 4xA100:80G
          queue ours guaranteed 4
          job urgent gpus 4 prio 9 preemptible
@@ -622,7 +605,6 @@ fn priority_does_not_preempt_guaranteed_gpus() {
          start 2.0.1
          follow",
         expect![[r#"
-            feature level 3
             1.0 -> a gpu 0 gpu 1 gpu 2 gpu 3
             1.0.1 started
             preempt 1.0.1
@@ -641,8 +623,7 @@ fn priority_does_not_preempt_guaranteed_gpus() {
 #[test]
 fn a_preempted_job_keeps_its_queue_position() {
     check(
-        "level 3
-         worker a cpus 8 gpus 4xA100:80G
+        "worker a cpus 8 gpus 4xA100:80G
          worker b cpus 8 gpus 4xA100:80G
          job gang nodes 2 gpus 4 preemptible
          follow
@@ -660,7 +641,6 @@ fn a_preempted_job_keeps_its_queue_position() {
          end 3.0.1 ok
          follow",
         expect![[r#"
-            feature level 3
             1.0 -> a gpu 0 gpu 1 gpu 2 gpu 3 + b gpu 0 gpu 1 gpu 2 gpu 3 ranks 1..2
             1.0.1 started
             start 1.0.1 on b: nothing
@@ -688,8 +668,7 @@ fn a_preempted_job_keeps_its_queue_position() {
 #[test]
 fn nodes_any_preempts_on_several_workers() {
     check(
-        "level 3
-         worker a cpus 8 gpus 4xA100:80G
+        "worker a cpus 8 gpus 4xA100:80G
          worker b cpus 8 gpus 4xA100:80G
          worker c cpus 8 gpus 4xA100:80G
          job one gpus 4 preemptible
@@ -706,7 +685,6 @@ fn nodes_any_preempts_on_several_workers() {
          end 4.0.1 signal 15
          follow",
         expect![[r#"
-            feature level 3
             1.0 -> a gpu 0 gpu 1 gpu 2 gpu 3
             2.0 -> b gpu 0 gpu 1 gpu 2 gpu 3
             3.0 -> c gpu 0 gpu 1
@@ -743,8 +721,7 @@ fn nodes_any_preempts_on_several_workers() {
 #[test]
 fn las_estimates_run_times_from_the_same_sweep() {
     let mut fixture = Fixture::default();
-    let history = "level 3
-        worker a cpus 1
+    let history = "worker a cpus 1
         job long-1
         job long-2
         +20m

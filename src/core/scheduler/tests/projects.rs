@@ -7,8 +7,7 @@ use super::check;
 #[test]
 fn a_job_runs_only_where_the_driver_supports_its_cuda_version() {
     check(
-        "level 15
-         worker old gpus 1xT4:16G label cuda-version=12.4
+        "worker old gpus 1xT4:16G label cuda-version=12.4
          worker unknown gpus 1xT4:16G
          worker new gpus 1xT4:16G label cuda-version=12.10
          job first gpus 1 cuda 12.8
@@ -19,7 +18,6 @@ fn a_job_runs_only_where_the_driver_supports_its_cuda_version() {
          explain 2
          explain 3",
         expect![[r#"
-            feature level 15
             1.0 -> new gpu 0
             4.0 -> new
             1 wait: PRIORITY
@@ -40,13 +38,11 @@ fn a_job_runs_only_where_the_driver_supports_its_cuda_version() {
 #[test]
 fn a_project_needs_a_worker_with_its_package_manager() {
     check(
-        "level 15
-         worker a capable
+        "worker a capable
          job j files x 1M project pixi.lock
          follow
          explain 1",
         expect![[r#"
-            feature level 15
             1 wait: INFEASIBLE
             1: QUEUED INFEASIBLE
               no worker can run this job: the matching workers need the program pixi (see `drigs doctor` there)
@@ -57,8 +53,7 @@ fn a_project_needs_a_worker_with_its_package_manager() {
 #[test]
 fn a_job_waits_for_the_worker_with_its_data_until_the_wait_ends() {
     check(
-        "level 15
-         worker a cpus 1 capable
+        "worker a cpus 1 capable
          worker b cpus 1 capable
          dataset create ann d k command true
          job first dataset d data-on 2
@@ -68,7 +63,6 @@ fn a_job_waits_for_the_worker_with_its_data_until_the_wait_ends() {
          end-data-wait 2
          follow",
         expect![[r#"
-            feature level 15
             dataset create ann d k command true: nothing
             1.0 -> b
             1 wait: PRIORITY

@@ -10,7 +10,7 @@ fn run(fixture: &mut Fixture, lines: &str) -> String {
 #[test]
 fn a_worker_with_a_low_disk_takes_only_cleanup_jobs() {
     let fixture = &mut Fixture::default();
-    run(fixture, "level 18; worker a; worker b; job j label worker=a; plan; low-disk a");
+    run(fixture, "worker a; worker b; job j label worker=a; plan; low-disk a");
     let plan = run(fixture, "job j label cleanup=a; job j; follow");
     assert!(plan.starts_with("2.0 -> a\n3.0 -> b\n1 wait"), "{plan}");
     assert!(run(fixture, "explain 1").contains("not accepting jobs: the disk is low"));
@@ -23,7 +23,7 @@ fn a_worker_that_is_full_for_one_user_takes_the_jobs_of_the_others() {
     let fixture = &mut Fixture::default();
     run(
         fixture,
-        "level 28; worker a; worker b; job j user bob label worker=a; plan; full a for bob",
+        "worker a; worker b; job j user bob label worker=a; plan; full a for bob",
     );
     let others = "job j user ann label worker=a; job j user bob label cleanup=a";
     let plan = run(fixture, &format!("{others}; job j user bob label worker=b; follow"));
@@ -45,7 +45,7 @@ fn under_fair_share_a_priority_preempts_no_other_user() {
         ("set protection false; job j gpus 1 user bob prio 1000", true),
     ] {
         let fixture = &mut Fixture::default();
-        run(fixture, "level 18; policy fair-share; worker a gpus 1xT4:16G");
+        run(fixture, "policy fair-share; worker a gpus 1xT4:16G");
         run(fixture, "job j gpus 1 preemptible; follow; start 1.0.1; +1h");
         let plan = run(fixture, &format!("{urgent}; plan"));
         assert_eq!(plan.contains("preempt 1.0.1"), preempts, "{urgent}: {plan}");
@@ -66,7 +66,7 @@ fn memory_in_use_outside_holds_back_only_the_jobs_that_ask_for_it() {
 #[test]
 fn memory_beyond_a_request_is_freed_by_the_end_of_that_attempt() {
     let fixture = &mut Fixture::default();
-    run(fixture, "level 18; worker a mem 16G; job j preemptible; job j preemptible; follow");
+    run(fixture, "worker a mem 16G; job j preemptible; job j preemptible; follow");
     run(fixture, "start 1.0.1; start 2.0.1; +1h; excess-memory a 1.0.1 12G");
     let plan = run(fixture, "job j mem 8G prio 9; plan");
     assert!(plan.contains("preempt 1.0.1") && !plan.contains("2.0.1"), "{plan}");

@@ -147,7 +147,6 @@ fn arrival() -> impl Strategy<Value = (String, u32)> {
 /// a planner that skips nothing.
 fn compare_planners(order: &str, arrivals: &[(String, u32)]) {
     let mut fixture = Fixture::default();
-    fixture.run(&format!("level {}", crate::level::FEATURE_LEVEL));
     fixture.run(&format!("policy {order}"));
     for name in ["a", "b"] {
         fixture.run(&format!("worker {name} cpus 8 gpus 4xT4:16G"));

@@ -7,8 +7,7 @@ use super::check;
 #[test]
 fn updates_reach_waiting_jobs_and_deadlines() {
     check(
-        "level 10
-        worker a capable gpus 2xA100:80G
+        "worker a capable gpus 2xA100:80G
         job running gpus 1 limit 1h
         follow
         start 1.0.1
@@ -20,7 +19,6 @@ fn updates_reach_waiting_jobs_and_deadlines() {
         update 2 gpus 1
         plan",
         expect![[r#"
-            feature level 10
             1.0 -> a gpu 0
             1.0.1 started
             1 wait: RESOURCES
@@ -40,8 +38,7 @@ fn updates_reach_waiting_jobs_and_deadlines() {
 #[test]
 fn jobs_run_only_on_their_queues_workers_that_they_do_not_exclude() {
     check(
-        "level 10
-        worker a cpus 1
+        "worker a cpus 1
         worker b cpus 1
         worker c cpus 2
         queue q on a,b
@@ -57,7 +54,6 @@ fn jobs_run_only_on_their_queues_workers_that_they_do_not_exclude() {
         update 1 exclude c
         plan",
         expect![[r#"
-            feature level 10
             1.0 -> b
             1 wait: PRIORITY
             1.1: QUEUED RESOURCES
@@ -85,8 +81,7 @@ fn jobs_run_only_on_their_queues_workers_that_they_do_not_exclude() {
 #[test]
 fn explain_names_each_condition() {
     check(
-        "level 10
-        worker a cpus 1
+        "worker a cpus 1
         job j array 0-2
         job j when after:1 when after:1.2 when afterany:1.1 when singleton
         job next array 0-2 when aftercorr:1 prio 5
@@ -98,7 +93,6 @@ fn explain_names_each_condition() {
         follow
         explain 3",
         expect![[r#"
-            feature level 10
             2: PENDING DEPENDENCY
               waiting for job 1 to start (dependency type `after`)
               waiting for task 1.2 to start (dependency type `after`)

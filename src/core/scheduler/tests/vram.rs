@@ -26,8 +26,7 @@ fn foreign_vram_is_not_allocated() {
 #[test]
 fn no_preemption_if_foreign_vram_blocks_the_job() {
     check(
-        "level 3
-         worker a cpus 8 gpus 1xA100:80G
+        "worker a cpus 8 gpus 1xA100:80G
          job early gpus 1 preemptible
          follow
          start 1.0.1
@@ -37,7 +36,6 @@ fn no_preemption_if_foreign_vram_blocks_the_job() {
          foreign-use a 0 0
          plan",
         expect![[r#"
-            feature level 3
             1.0 -> a gpu 0
             1.0.1 started
             1 wait: RESOURCES
@@ -52,8 +50,7 @@ fn no_preemption_if_foreign_vram_blocks_the_job() {
 #[test]
 fn preempting_a_job_above_its_share_frees_the_whole_gpu() {
     check(
-        "level 3
-         worker a cpus 8 gpus 1xA100:80G
+        "worker a cpus 8 gpus 1xA100:80G
          job early gpus 1 vram 30G shared preemptible
          follow
          start 1.0.1
@@ -61,7 +58,6 @@ fn preempting_a_job_above_its_share_frees_the_whole_gpu() {
          job urgent prio 9 gpus 1
          plan",
         expect![[r#"
-            feature level 3
             1.0 -> a gpu 0 (30G)
             1.0.1 started
             preempt 1.0.1

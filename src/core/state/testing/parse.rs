@@ -22,6 +22,9 @@ use crate::{
     state::{Command, RegisterWorker, State, SubmitJob, Target},
 };
 
+/// The features of a `capable` worker, whose attempts are not coordinated. A worker with `gangs` has all.
+const BEFORE_GANGS: Capabilities = Capabilities(Capabilities::ALL.0 & !Capabilities::GANGS.0);
+
 pub(super) enum Line {
     /// A command to apply. Accepted setup commands print nothing.
     Command {
@@ -274,7 +277,7 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
         "upgrade" => {
             let worker = words.worker(state);
             let epoch = epoch(&mut words, state, worker);
-            Command::SetCapabilities { worker, epoch, capabilities: Capabilities::ALL }
+            Command::SetCapabilities { worker, epoch, capabilities: BEFORE_GANGS }
         }
         "level" => Command::RaiseFeatureLevel { level: words.parse() },
         _ => panic!("unknown command `{line}`"),
@@ -322,9 +325,8 @@ fn worker(words: &mut Words, state: &State) -> Command {
             "gpus" => registration.gpus.extend(gpus(words, name)),
             "label" => registration.labels.extend([label(words)]),
             "docker" => drop(registration.backends.insert(Backend::Docker)),
-            "capable" => registration.capabilities = Capabilities::ALL,
-            "prepares" => registration.capabilities = Capabilities::ALL | Capabilities::PREPARATION,
-            "gangs" => registration.capabilities = Capabilities::ALL | Capabilities::GANGS,
+            "capable" => registration.capabilities = BEFORE_GANGS,
+            "gangs" => registration.capabilities = Capabilities::ALL,
             "ephemeral" => registration.ephemeral = true,
             // Rows of a lower triangular matrix, such as `NV2/SYS,PIX`.
             "topology" => {

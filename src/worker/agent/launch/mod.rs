@@ -123,12 +123,7 @@ impl LaunchBuilder {
 
     pub fn capabilities(&self) -> Capabilities {
         let apptainer = self.apptainer.as_ref().map(|_| Capabilities::APPTAINER);
-        let optional = Capabilities::PREPARATION
-            | Capabilities::GANGS
-            | Capabilities::OUTPUT_FILES
-            | Capabilities::BUILDS
-            | Capabilities::RESULT_LOGS;
-        system::programs::capabilities() | optional | apptainer.unwrap_or_default()
+        system::programs::capabilities() | apptainer.unwrap_or_default()
     }
 
     /// Builds the command, environment and limits with which an assigned attempt starts. If the attempt cannot start here, returns
