@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tonic::{Status, metadata::MetadataMap};
 
 use crate::raft::{Fatal, NodeId, alarm::Alarm};
-use crate::store::{self, DataDir};
+use crate::store::{self, DataDir, Dismissal};
 use drigs_core::model::lineage::{self, Relation};
 
 /// The reason why a controller must stop participating in the cluster.
@@ -39,7 +39,6 @@ pub struct Evictor {
     pub is_managed: bool,
 }
 
-/// Ends the stored reason of a controller whose data is at fault, so it must not change.
 const REPLACE_HINT: &str = "This controller must not vote again: start a controller with an empty directory and a new ID, then run `drigs cluster replace`";
 const REASON_HEADER: &str = "drigs-verdict";
 const CLUSTER_HEADER: &str = "drigs-judge";
@@ -48,8 +47,10 @@ const SUPERSEDED: &str = "left-behind";
 
 /// Whether a data directory does not open because its data is damaged or outdated.
 pub fn is_damage(error: &store::Error) -> bool {
-    matches!(error, store::Error::Corrupt { .. })
-        || matches!(error, store::Error::Dismissed { why, .. } if why.ends_with(REPLACE_HINT))
+    matches!(
+        error,
+        store::Error::Corrupt { .. } | store::Error::Dismissed { cause: Dismissal::Damaged, .. }
+    )
 }
 
 /// Returns the gRPC error for a request from a controller that was removed from `cluster_id`.
@@ -116,19 +117,20 @@ impl Evictor {
             return;
         }
         let mut message = self.describe(eviction);
-        // A duplicate may start again once the other process has stopped.
-        if *eviction != Eviction::Duplicate
-            && let Err(error) = self.dir.dismiss(&message)
+        let dismissal = match eviction {
+            Eviction::LostEntries { .. } | Eviction::Diverged { .. } => Some(Dismissal::Damaged),
+            Eviction::Removed | Eviction::Superseded(_) => Some(Dismissal::Excluded),
+            // A duplicate may start again once the other process has stopped.
+            Eviction::Duplicate => None,
+        };
+        if let Some(cause) = dismissal
+            && let Err(error) = self.dir.dismiss(&message, cause)
         {
             message += &format!(" (cannot record this in the data directory: {error})");
         }
-        match eviction {
-            Eviction::LostEntries { .. } | Eviction::Diverged { .. } => {
-                self.alarm.raise_damage(message)
-            }
-            Eviction::Removed | Eviction::Superseded(_) | Eviction::Duplicate => {
-                self.alarm.raise(Fatal { exit_code: Fatal::IDENTITY, message });
-            }
+        match dismissal == Some(Dismissal::Damaged) {
+            true => self.alarm.raise_damage(message),
+            false => self.alarm.raise(Fatal { exit_code: Fatal::IDENTITY, message }),
         }
     }
 

@@ -18,7 +18,7 @@ use rustix::{
 use serde::{Deserialize, Serialize};
 
 use crate::store::{
-    Error, backup_blobs,
+    Dismissal, Error, backup_blobs,
     sqlite::{self, sync_dir},
 };
 use drigs_core::model::Sort as _;
@@ -49,9 +49,24 @@ struct Identity {
     /// If set, the reason why no controller may start from this directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     dismissed: Option<String>,
+    /// Releases up to 0.7.0 stored only the text.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    dismissal: Option<Dismissal>,
     /// The unfinished `drigs cluster recover` run on this directory, if any. While it is set, no controller can start here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     recovering: Option<Recovery>,
+}
+
+impl Identity {
+    fn dismissal(&self) -> Option<(String, Dismissal)> {
+        let why = self.dismissed.clone()?;
+        let cause = self.dismissal.unwrap_or_else(|| match why.as_str() {
+            why if why.contains(". This controller must not vote again") => Dismissal::Damaged,
+            UNFINISHED_RESTORE => Dismissal::UnfinishedRestore,
+            _ => Dismissal::Excluded,
+        });
+        Some((why, cause))
+    }
 }
 
 /// The new cluster ID and Raft term that `drigs cluster recover` assigns when it rebuilds a cluster from one controller.
@@ -98,8 +113,8 @@ impl DataDir {
     pub fn open_for_recovery(path: &Path, node_id: u64) -> Result<Self, Error> {
         let dir = DataDir::open_to_read(path, node_id)?;
         let identity = dir.identity.lock().clone();
-        if let Some(why) = identity.dismissed {
-            return Err(Error::Dismissed { path: path.to_owned(), why });
+        if let Some((why, cause)) = identity.dismissal() {
+            return Err(Error::Dismissed { path: path.to_owned(), why, cause });
         }
         let here = inode(path)?;
         match identity.home {
@@ -132,7 +147,7 @@ impl DataDir {
                         return Err(Error::corrupt(path, record));
                     }
                 }
-                create_identity(path, node_id, None)?
+                create_identity(path, node_id, false)?
             }
         };
         if identity.node_id != node_id {
@@ -176,7 +191,7 @@ impl DataDir {
         // Another process may have filled the directory before the lock was taken.
         check_empty(path)?;
         clear(path)?;
-        let identity = create_identity(path, node_id, Some(UNFINISHED_RESTORE.to_owned()))?;
+        let identity = create_identity(path, node_id, true)?;
         Ok(DataDir::new(path, identity, false, lock))
     }
 
@@ -185,7 +200,7 @@ impl DataDir {
         sync_dir(&self.path)?;
         self.rewrite(|identity| {
             identity.cluster_id = Some(cluster_id.to_owned());
-            identity.dismissed = None;
+            (identity.dismissed, identity.dismissal) = (None, None);
         })
     }
 
@@ -277,8 +292,8 @@ impl DataDir {
     }
 
     /// Durably prevents any controller from starting from this directory, for the given reason.
-    pub fn dismiss(&self, why: &str) -> Result<(), Error> {
-        self.rewrite(|identity| identity.dismissed = Some(why.to_owned()))
+    pub fn dismiss(&self, why: &str, cause: Dismissal) -> Result<(), Error> {
+        self.rewrite(|it| (it.dismissed, it.dismissal) = (Some(why.to_owned()), Some(cause)))
     }
 
     /// Releases the directory lock. `clean` means that all files were flushed and closed.
@@ -319,7 +334,7 @@ fn names(path: &Path) -> Result<Vec<String>, Error> {
 fn check_empty(path: &Path) -> Result<(), Error> {
     let identity = read_identity(&path.join(IDENTITY))?;
     let interrupted =
-        identity.is_some_and(|it| it.dismissed.as_deref() == Some(UNFINISHED_RESTORE));
+        matches!(identity.and_then(|it| it.dismissal()), Some((_, Dismissal::UnfinishedRestore)));
     let is_free = |name: &String| {
         name == LOST_AND_FOUND || name == LOCK || (interrupted && is_restore_file(name))
     };
@@ -381,9 +396,12 @@ fn lock(path: &Path) -> Result<File, Error> {
     Ok(lock)
 }
 
-fn create_identity(dir: &Path, node_id: u64, dismissed: Option<String>) -> Result<Identity, Error> {
+fn create_identity(dir: &Path, node_id: u64, is_restore: bool) -> Result<Identity, Error> {
     let home = Some(inode(dir)?);
-    let identity = Identity { format: FORMAT, node_id, home, dismissed, ..Identity::default() };
+    let dismissed = is_restore.then(|| UNFINISHED_RESTORE.to_owned());
+    let dismissal = is_restore.then_some(Dismissal::UnfinishedRestore);
+    let identity =
+        Identity { format: FORMAT, node_id, home, dismissed, dismissal, ..Identity::default() };
     write_identity(dir, &identity)?;
     Ok(identity)
 }

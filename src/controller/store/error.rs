@@ -5,6 +5,17 @@ use std::{
 
 use drigs_core::model::Bytes;
 
+/// Why no controller may start from a data directory. This is a stored format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Dismissal {
+    /// The cluster continues without this controller.
+    Excluded,
+    /// Its data is outdated, or differs from the majority's.
+    Damaged,
+    UnfinishedRestore,
+}
+
 /// A storage error. A failure of the Raft log or the state database ends the process, because only reopening the files shows what
 /// reached the disk.
 #[derive(Debug, thiserror::Error)]
@@ -16,7 +27,7 @@ pub enum Error {
     )]
     OtherNode { path: PathBuf, found: u64, expected: u64 },
     #[error("{why} (recorded in {path}/node.json)")]
-    Dismissed { path: PathBuf, why: String },
+    Dismissed { path: PathBuf, why: String, cause: Dismissal },
     #[error(
         "{path} was copied from another data directory, and two controllers must not vote in Raft elections with the same ID: start this controller with an empty directory and a new ID. \
          If the directory was moved here and the original will never be used again, set `home` in {path}/node.json to null"

@@ -30,7 +30,7 @@ mod usage;
 
 pub use self::attempt_usage::{AttemptQuery, UsageRows};
 pub use self::data_dir::{DataDir, Recovery};
-pub use self::error::Error;
+pub use self::error::{Dismissal, Error};
 pub use self::event_buffer::{EventBuffer, EventCursor, end_of_entry};
 pub use self::history::{History, JobQuery, Progress, TaskQuery};
 pub use self::history_db::{EventQuery, EventStream, HistoryDb, StoredEvent};

@@ -14,18 +14,6 @@ use drigs_worker::system::clock::{boot_id, wall_clock};
 pub const CRASH_PERIOD: Duration = Duration::from_secs(3600);
 pub const MAX_CRASHES: usize = 2;
 const MIN_RECOVERY: Duration = Duration::from_secs(20);
-/// How a controller's advice begins when its data is damaged, outdated or gone. Releases up to 0.6.0 have no exit code for
-/// that, and their agents look for these words.
-pub const REPLACEMENT_ADVICE: [&str; 3] = [
-    ": move the data directory away",
-    ". This controller must not vote again",
-    ". If its data is elsewhere",
-];
-
-/// If the error says that the controller must be replaced, returns it without that advice, which a lab's admin cannot follow.
-pub fn damage(error: &str) -> Option<&str> {
-    REPLACEMENT_ADVICE.iter().find_map(|it| Some(error.split_once(it)?.0))
-}
 
 /// Whether a service has run for clearly longer than between its last two crashes.
 pub fn has_recovered(uptime: Duration, between_crashes: Duration) -> bool {

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::Instant;
 
-use super::crashes::{CRASH_PERIOD, MAX_CRASHES, damage, has_recovered};
+use super::crashes::{CRASH_PERIOD, MAX_CRASHES, has_recovered};
 use crate::{
     launch::Launch,
     layout::{Layout, Readers, remove, save},
@@ -16,8 +16,6 @@ use drigs_client::api::machines::{EXIT_DAMAGED, MachineView};
 pub struct Daemons {
     layout: Layout,
     services: Services,
-    /// The hash of the agent's own program.
-    program: String,
     starts: BTreeMap<Service, Start>,
 }
 
@@ -36,11 +34,10 @@ const MAX_FAILURES: u32 = 3;
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 
 impl Daemons {
-    pub fn new(layout: &Layout, foreground: bool, program: &str) -> anyhow::Result<Daemons> {
+    pub fn new(layout: &Layout, foreground: bool) -> anyhow::Result<Daemons> {
         Ok(Daemons {
             layout: layout.clone(),
             services: Services::new(layout, foreground)?,
-            program: program.to_owned(),
             starts: BTreeMap::new(),
         })
     }
@@ -65,9 +62,7 @@ impl Daemons {
         start.exit_code = exit_code.or(start.exit_code.filter(|_| start.failures > 0));
         if found == Found::Failed {
             start.error = self.services.last_error(service).await;
-            let may_be_released = launch.program != self.program;
-            start.is_damaged = is_controller
-                && is_damage(start.exit_code, start.error.as_deref(), may_be_released);
+            start.is_damaged = is_controller && start.exit_code == Some(EXIT_DAMAGED);
         }
         Ok(())
     }
@@ -123,9 +118,12 @@ impl Daemons {
     pub fn keeps_exiting(&self, service: Service) -> String {
         let name = if service == Service::Machine { "machine agent" } else { service.name() };
         match self.last_error(service) {
-            Some(error) => {
-                format!("the {name} keeps exiting: {}", damage(error).unwrap_or(error))
-            }
+            // The controller's own error has advice that a lab's admin cannot follow.
+            _ if self.has_exited_damaged(service) => format!(
+                "the {name} keeps exiting, because its data is damaged, outdated or missing; the details are in {}",
+                self.services.log(service)
+            ),
+            Some(error) => format!("the {name} keeps exiting: {error}"),
             None => {
                 format!("the {name} keeps exiting; the cause is in {}", self.services.log(service))
             }
@@ -165,23 +163,5 @@ impl Daemons {
             Services::Children(..) => self.services.stop_all().await,
             Services::Systemd(..) => Ok(()),
         }
-    }
-}
-
-fn is_damage(exit_code: Option<i32>, error: Option<&str>, may_be_released: bool) -> bool {
-    exit_code == Some(EXIT_DAMAGED) || may_be_released && error.and_then(damage).is_some()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_released_controller_is_judged_by_its_words() {
-        let advice = Some("log.db is damaged: move the data directory away");
-        assert!(is_damage(Some(EXIT_DAMAGED), None, false));
-        assert!(is_damage(Some(78), advice, true));
-        assert!(!is_damage(Some(78), advice, false));
-        assert!(!is_damage(Some(74), Some("the disk is full"), true));
     }
 }

@@ -148,7 +148,7 @@ impl Agent {
         Ok(Agent {
             management: load_if_present(&layout.management())?,
             cluster: Cluster::new(&layout, &settings, &state.members)?,
-            daemons: Daemons::new(&layout, settings.foreground, &state.program)?,
+            daemons: Daemons::new(&layout, settings.foreground)?,
             upgrade: Upgrade::new(layout.clone()),
             backups: Backups::new(layout.clone()),
             exchange: Exchange::default(),

@@ -101,21 +101,6 @@ pub fn room(layout: &Layout, env: &Env) -> Bytes {
 mod tests {
     use super::*;
 
-    /// A released agent may run this controller. This crate does not link the controller.
-    #[test]
-    fn the_controller_gives_each_advice_to_replace_it_in_one_place() {
-        let eviction = include_str!("../../controller/raft/eviction.rs");
-        let (_, hint) = eviction.split_once("REPLACE_HINT: &str = \"").unwrap();
-        let sources = [
-            include_str!("../../controller/store/error.rs"),
-            &eviction.replacen("{REPLACE_HINT}", hint.lines().next().unwrap(), 1),
-            include_str!("../../controller/raft/bootstrap.rs"),
-        ];
-        for advice in crate::agent::crashes::REPLACEMENT_ADVICE {
-            assert_eq!(sources.concat().matches(advice).count(), 1, "{advice}");
-        }
-    }
-
     #[test]
     fn a_configured_reserve_replaces_the_default() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-use crate::store::{DataDir, Error};
+use crate::store::{DataDir, Dismissal, Error};
 
 #[test]
 fn directory_is_bound_to_its_controller_and_cluster() {
@@ -58,11 +58,32 @@ fn copied_directory_is_rejected() {
 fn evicted_directory_can_be_read() {
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = DataDir::open(temp_dir.path(), 1).unwrap();
-    dir.dismiss("it was removed").unwrap();
+    dir.dismiss("it has diverged", Dismissal::Damaged).unwrap();
     drop(dir);
     let refused = DataDir::open(temp_dir.path(), 1).unwrap_err();
-    assert!(matches!(refused, Error::Dismissed { .. }), "{refused}");
+    assert!(matches!(refused, Error::Dismissed { cause: Dismissal::Damaged, .. }), "{refused}");
     DataDir::open_to_read(temp_dir.path(), 1).unwrap();
+}
+
+#[test]
+fn a_dismissal_by_an_earlier_release_is_read_from_its_text() {
+    for (why, expected) in [
+        ("controller 1 was removed from cluster c", Dismissal::Excluded),
+        ("the disk lost data. This controller must not vote again: start", Dismissal::Damaged),
+    ] {
+        let temp_dir = tempfile::tempdir().unwrap();
+        drop(DataDir::open(temp_dir.path(), 1).unwrap());
+        let path = temp_dir.path().join("node.json");
+        let mut identity: serde_json::Value =
+            serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+        identity["dismissed"] = why.into();
+        std::fs::write(&path, identity.to_string()).unwrap();
+        let refused = DataDir::open(temp_dir.path(), 1).unwrap_err();
+        assert!(
+            matches!(refused, Error::Dismissed { cause, .. } if cause == expected),
+            "{refused}"
+        );
+    }
 }
 
 #[test]

@@ -29,7 +29,7 @@ impl Machine {
         let layout = Layout { root: dir.path().to_owned() };
         std::fs::create_dir_all(layout.agent_program().parent().unwrap()).unwrap();
         std::os::unix::fs::symlink(layout.program("old"), layout.agent_program()).unwrap();
-        let mut daemons = Daemons::new(&layout, true, "").unwrap();
+        let mut daemons = Daemons::new(&layout, true).unwrap();
         daemons.record(Controller, Stopped);
         daemons.record(Worker, Stopped);
         let state =
