@@ -1,4 +1,4 @@
-//! Every feature level by name. Code compares a level only with these constants.
+//! The feature levels that a rule depends on, by name. Code compares a level only with these constants.
 
 /// The highest feature level that this build supports. A feature level is a version of the state machine's rules, which a cluster
 /// adopts once all its controllers support it. Each level adds:
@@ -51,7 +51,8 @@
 ///   Its time for packages has milliseconds.
 /// - 30: a job can need its submitter's directory. It gains the workers that turn out to have it, and waits while that is unavailable.
 /// - 31: a job can name the log that has its results.
-pub const FEATURE_LEVEL: u32 = 31;
+/// - 32: fields of an attempt's ending, and no longer its message, say that its directory was unavailable or its grace period ended.
+pub const FEATURE_LEVEL: u32 = 32;
 
 /// The lowest feature level at which a cluster serves: that of the previous release. A leader raises an older cluster to it first.
 /// Only the code that replays stored log entries or reads stored rows looks at lower levels.
@@ -66,10 +67,6 @@ pub const FIRST_LEVEL: u32 = 1;
 pub const COMPACT_JOBS: u32 = 2;
 /// First feature level with scheduling policies, quotas, reservations and preemption.
 pub const RULES: u32 = 3;
-/// First feature level at which job actions are deduplicated by idempotency key.
-pub const ACTION_KEYS: u32 = 3;
-/// First feature level at which each worker's lease is stored in the replicated state.
-pub const RECORDED_LEASES: u32 = 3;
 /// First feature level that records the job ids which a restore or recovery skipped.
 pub const SKIPPED_JOB_IDS: u32 = 3;
 /// First feature level at which a job that fails because of a dependency names it.
@@ -82,16 +79,10 @@ pub const GANGS: u32 = 4;
 /// that caused it can be retried with more VRAM. If other processes caused it, the failure does not count against the job's retry
 /// limit.
 pub const OOM_CAUSES: u32 = 5;
-/// First feature level with checkpoint signals, file uploads and [`Command::VacateWorker`](crate::state::Command::VacateWorker).
-pub const CHECKPOINT_SIGNALS: u32 = 5;
 /// First feature level with user and worker tokens.
 pub const TOKENS: u32 = 6;
-/// First feature level at which a queue can be restricted to certain users.
-pub const RESTRICTED_QUEUES: u32 = 7;
 /// First feature level at which the last lines of an attempt's output are stored in the replicated state.
 pub const LOG_TAILS: u32 = 7;
-/// First feature level with container limits and pull policies.
-pub const CONTAINER_OPTIONS: u32 = 7;
 /// First feature level at which idempotency keys are scoped to a user.
 pub const PER_USER_KEYS: u32 = 7;
 /// First feature level at which jobs submitted after a restore or disaster recovery number their attempts
@@ -101,8 +92,6 @@ pub const ATTEMPTS_FROM_ONE: u32 = 7;
 /// First feature level at which a task's count of cluster-caused failures is reset once an attempt has run for ten minutes.
 /// Otherwise a long job that outlives many machines would run out of retries.
 pub const FAILURE_RESET: u32 = 7;
-/// First feature level with [`Command::CancelInStates`](crate::state::Command::CancelInStates).
-pub const CANCEL_BY_STATE: u32 = 8;
 /// First feature level at which a requeued job waits for its dependencies again.
 pub const REQUEUE_DEPENDENCIES: u32 = 8;
 /// First feature level at which start and end times come from the worker's report instead of the log entry.
@@ -121,26 +110,16 @@ pub const REQUEUE_FILES: u32 = 9;
 pub const ATOMIC_UNBOOK: u32 = 9;
 /// First feature level with fast failover, fair share, job updates, queue limits, resource usage and notifications.
 pub const SHARED_CLUSTER_LEVEL: u32 = 10;
-/// First feature level with job steps, output files and the other settings for batch scripts.
-pub const BATCH_LEVEL: u32 = 11;
 /// First feature level at which old idempotency keys leave memory before they expire.
 pub const ARCHIVED_KEYS: u32 = 12;
 /// First feature level with the rules for failing workers that [`FEATURE_LEVEL`] lists.
 pub const WORKER_FAULTS_LEVEL: u32 = 13;
 /// First feature level with the rules for results and settings that [`FEATURE_LEVEL`] lists.
 pub const EXACT_RESULTS_LEVEL: u32 = 14;
-/// First feature level at which a job's name and comment can be changed.
-pub const JOB_RENAMING: u32 = 14;
 /// First feature level at which the scheduler compares a job's `--tmp` with its workers.
 pub const TMP_DISK: u32 = 14;
-/// First feature level at which a webhook can have a format.
-pub const WEBHOOK_FORMATS: u32 = 14;
 /// First feature level with the settings of a [`Project`](crate::model::Project), datasets and results.
 pub const PROJECTS_LEVEL: u32 = 15;
-/// First feature level with the rules for services that [`FEATURE_LEVEL`] lists.
-pub const SERVING_LEVEL: u32 = 16;
-/// First feature level at which every controller can read the blob store's pack files.
-pub const PACK_FILES: u32 = 16;
 /// First feature level with the records of a [`Lab`](crate::model::Lab).
 pub const LAB_LEVEL: u32 = 17;
 /// First feature level with the rules for users who share a cluster that [`FEATURE_LEVEL`] lists.
@@ -165,18 +144,10 @@ pub const WRITE_KEYS: u32 = 23;
 pub const CLOCK_RESET_LEVEL: u32 = 23;
 /// First feature level with the records that protect a lab's work and removals from a rebuild.
 pub const REBUILDS_LEVEL: u32 = 23;
-/// First feature level at which the expiry of files that only a worker has is an event.
-pub const EXPIRY_EVENTS: u32 = 23;
 /// First feature level with the rules for finding the cause of a failure that [`FEATURE_LEVEL`] lists.
 pub const BLAME_LEVEL: u32 = 24;
-/// First feature level at which a job records the commits of its Git submodules.
-pub const SUBMODULES_LEVEL: u32 = 24;
-/// First feature level with [`Resume`](crate::model::Resume), optional artifacts and [`Readers`](crate::model::Readers).
-pub const RESUME_AND_GRANTS: u32 = 25;
 /// First feature level at which the deletion of a job's data also deletes every copy of its output.
 pub const OUTPUT_DELETION: u32 = 26;
-/// First feature level at which every controller hides a job's script and results file from its readers.
-pub const PRIVATE_SCRIPTS: u32 = 26;
 /// First feature level at which only people's requests count against a confirmed rebuild.
 pub const REQUESTS_LEVEL: u32 = 26;
 /// First feature level at which an attempt can be [coordinated](crate::model::Attempt::is_coordinated).
@@ -187,5 +158,5 @@ pub const OUTPUT_FILES_LEVEL: u32 = 28;
 pub const BUILDS_LEVEL: u32 = 29;
 /// First feature level with [directory workers](crate::model::Job::directory_workers).
 pub const EXISTING_LABS: u32 = 30;
-/// First feature level at which a job can name the [log with its results](crate::model::Remote::results).
-pub const RESULT_LOGS: u32 = 31;
+/// First feature level at which no rule reads the message of an [`Ending`](crate::model::Ending).
+pub const ENDING_FIELDS: u32 = 32;

@@ -7,7 +7,7 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::TryStreamExt as _;
 use serde::Serialize;
 use serde_json::json;
 
@@ -17,8 +17,7 @@ use crate::context::pages;
 use crate::job::job_actions::cancel_in_batches;
 use crate::{Cell, Failure, Session, Table, setup::whoami};
 use drigs_client::api::{
-    Api, Consistency::Linearizable, ErrorKind, ErrorReason, JobAction, JobFilter, SecretOwner,
-    TargetRef,
+    Api, Consistency::Linearizable, JobAction, JobFilter, SecretOwner, TargetRef,
 };
 use drigs_client::rpc::join::Audience;
 use drigs_core::model::{
@@ -27,7 +26,6 @@ use drigs_core::model::{
 };
 
 const PAGE_SIZE: u32 = 1000;
-const CONCURRENT_CALLS: usize = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug, Subcommand)]
@@ -112,11 +110,7 @@ async fn add(args: AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let owner = Owner { api: session.api, name: &name };
     let earlier = owner.tokens().await?;
     let is_reused = earlier.is_empty() && owner.has_jobs().await?;
-    let accounts = match session.api.find_accounts(name.clone()).await {
-        // An older controller does not know the call.
-        Err(error) if error.kind == ErrorKind::Invalid => Vec::new(),
-        found => found?,
-    };
+    let accounts = session.api.find_accounts(name.clone()).await?;
     let grant = Grant::Person { user: name.clone(), role };
     let (token_name, token) = token::issue(grant, None, expires, session).await?;
     let join = token::join_string(Audience::User, public, token, session)?;
@@ -225,33 +219,7 @@ async fn remove(owner: &Owner<'_>, session: &mut Session<'_>) -> Result<(), Fail
         owner.api.change_tokens(TokenChange::Revoke { name }).await?;
     }
     cancel_jobs(owner, session).await?;
-    match owner.api.remove_user(owner.name.clone()).await {
-        Err(error)
-            if error.kind == ErrorKind::Invalid
-                || error.reason == Some(ErrorReason::UpgradeNeeded) =>
-        {
-            session.screen.note("warning: this cluster is too old to delete the user's job records, quotas, caches and homes; upgrade it, and repeat this command");
-            remove_one_by_one(owner).await
-        }
-        result => Ok(result?),
-    }
-}
-
-/// Deletes what a cluster below feature level 18 can delete.
-async fn remove_one_by_one(owner: &Owner<'_>) -> Result<(), Failure> {
-    for name in owner.datasets().await?.into_keys() {
-        owner.api.delete_dataset(owner.of_secrets(), name, None).await?;
-    }
-    for name in owner.secrets().await? {
-        owner.api.delete_secret(owner.of_secrets(), name).await?;
-    }
-    let deletions =
-        owner.jobs(true).await?.into_iter().map(|job| owner.api.delete_blobs(job, None));
-    stream::iter(deletions).buffered(CONCURRENT_CALLS).try_collect::<()>().await?;
-    match owner.stored().await? {
-        Bytes(0) => Ok(()),
-        left => Err(Failure::failed(format!("{left} are still stored; see `drigs storage usage`"))),
-    }
+    Ok(owner.api.remove_user(owner.name.clone()).await?)
 }
 
 /// Cancels the user's jobs, including any that they submit meanwhile, and waits until all have stopped.
@@ -314,11 +282,7 @@ impl Owner<'_> {
 
     /// Returns the names of the datasets, each with whether a version is shared.
     async fn datasets(&self) -> Result<BTreeMap<String, bool>, Failure> {
-        let all = match self.api.datasets(self.of_secrets(), Linearizable).await {
-            // A controller that does not know the call has no datasets.
-            Err(error) if error.kind == ErrorKind::Invalid => Vec::new(),
-            listed => listed?,
-        };
+        let all = self.api.datasets(self.of_secrets(), Linearizable).await?;
         let mut own = BTreeMap::new();
         for dataset in all.into_iter().filter(|it| it.id.owner == *self.name) {
             *own.entry(dataset.id.name).or_default() |= dataset.shared;

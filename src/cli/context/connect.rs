@@ -122,20 +122,16 @@ impl Connection {
 
     /// Adds the remedy to a failure to reach the cluster. Only `drigs status` explains a lost quorum, which is often brief.
     pub(crate) fn advise(&self, mut failure: Failure, is_status: bool) -> Failure {
-        let says = |text| failure.message.contains(text);
+        use drigs_client::api::ErrorReason::{NoConnection, NoResponse, NoService, TlsRequired};
         let has_no_login =
-            self.is_unconfigured() && (says("no controller reachable") || says("requires TLS"));
-        let advice = if drigs_client::rpc::tls::blames_clock(&failure.message) {
-            ""
-        } else if has_no_login && std::env::var_os("SUDO_USER").is_some() {
+            self.is_unconfigured() && matches!(failure.cause, Some(NoConnection | TlsRequired));
+        let advice = if has_no_login && std::env::var_os("SUDO_USER").is_some() {
             ". Your login does not apply here, so omit sudo"
         } else if has_no_login {
             ". If this is a lab's cluster, you are not logged in: run your `drigs login` line"
-        } else if self.login.is_some()
-            && (says("no controller reachable") || says("no controller answered in time"))
-        {
+        } else if self.login.is_some() && matches!(failure.cause, Some(NoConnection | NoResponse)) {
             ". If the lab has other machines or addresses now, ask an admin for a new login (`drigs user create NAME`); on one of its machines, `sudo drigs join` finds the cause"
-        } else if is_status && says("no controller could answer") {
+        } else if is_status && failure.cause == Some(NoService) {
             ". `--stale` shows the last known state. Start the missing machines; if they run, `sudo drigs join` there finds the cause; if they are gone for good, see `--recover` in `drigs help init`, which loses what only they have stored"
         } else {
             ""

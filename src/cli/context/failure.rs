@@ -15,6 +15,8 @@ pub struct Failure {
     pub kind: Option<ErrorKind>,
     /// A stable code for scripts, if there is a more specific one than the kind and the exit code give.
     pub reason: Option<&'static str>,
+    /// The code of an API error, which can say more than `reason`.
+    pub cause: Option<ErrorReason>,
     /// Whether the command has already reported the error, so that only JSON output includes `message`.
     pub is_printed: bool,
 }
@@ -32,7 +34,14 @@ pub mod code {
 
 impl Failure {
     pub fn new(code: u8, message: impl Into<String>) -> Failure {
-        Failure { code, message: message.into(), kind: None, reason: None, is_printed: false }
+        Failure {
+            code,
+            message: message.into(),
+            kind: None,
+            reason: None,
+            cause: None,
+            is_printed: false,
+        }
     }
 
     pub fn failed(message: impl Into<String>) -> Failure {
@@ -93,8 +102,13 @@ impl From<ApiError> for Failure {
             ErrorKind::Unavailable => code::UNREACHABLE,
             ErrorKind::Conflict | ErrorKind::Overloaded | ErrorKind::Internal => code::FAILED,
         };
-        let reason = error.reason.map(ErrorReason::as_str);
-        Failure { code, message: error.message, kind: Some(error.kind), reason, is_printed: false }
+        let reason = error.reason.filter(|it| !it.is_about_connection()).map(ErrorReason::as_str);
+        Failure {
+            kind: Some(error.kind),
+            reason,
+            cause: error.reason,
+            ..Failure::new(code, error.message)
+        }
     }
 }
 

@@ -7,8 +7,7 @@ use crate::{Failure, Screen, Session};
 use drigs_client::api::output_files::{
     AttemptOutput, OutputFile, OutputFilter, OutputPlace, OutputReport,
 };
-use drigs_client::api::{JobDetail, TargetRef, level};
-use drigs_core::level::OUTPUT_FILES_LEVEL;
+use drigs_client::api::{JobDetail, TargetRef};
 use drigs_core::model::{Bytes, Collect as _, TaskState, counted};
 
 /// Maximum number of attempts and nodes that `drigs inspect` shows.
@@ -22,7 +21,6 @@ pub async fn list(
     limit: u32,
     session: &mut Session<'_>,
 ) -> Result<(), Failure> {
-    level::require(session.api, "--output-files", OUTPUT_FILES_LEVEL).await?;
     let filter = OutputFilter {
         attempt,
         max_files: limit,

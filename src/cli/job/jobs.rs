@@ -69,8 +69,7 @@ pub async fn run(args: JobsArgs, session: &mut Session<'_>) -> Result<(), Failur
     args.watch
         .run(session, async |session| {
             let text = args.search.as_deref();
-            let page =
-                search::jobs(session.api, filter.clone(), text, session.consistency).await?;
+            let page = search::jobs(session.api, filter.clone(), text, session.consistency).await?;
             session.screen.show(&page.jobs, |screen| match text {
                 Some(_) if !screen.is_wide() => matches(&page.jobs, screen),
                 Some(_) | None => table(&page.jobs, screen),

@@ -76,10 +76,7 @@ pub async fn run(args: ReadersArgs, allow: bool, session: &mut Session<'_>) -> R
 }
 
 /// Returns a warning for each way in which readers see more than [`GRANT_HELP`] suggests.
-async fn exposures(
-    detail: &JobDetail,
-    session: &Session<'_>,
-) -> Result<Vec<String>, Failure> {
+async fn exposures(detail: &JobDetail, session: &Session<'_>) -> Result<Vec<String>, Failure> {
     let (job, mut warnings) = (detail.job.job_id, Vec::new());
     if !session.api.rules(session.consistency).await?.settings.private_jobs {
         warnings.push(String::from(

@@ -119,8 +119,7 @@ async fn has_started(client: &Client, workers: usize) -> Result<bool, ApiError> 
     let cluster = client.cluster().await?;
     let supported = cluster.members.iter().map(|member| member.feature_level).min().flatten();
     let is_ready = |worker: &&WorkerView| {
-        matches!(worker.status.as_str(), "READY" | "UNHEALTHY")
-            && worker.confinement.is_some()
+        matches!(worker.status.as_str(), "READY" | "UNHEALTHY") && worker.confinement.is_some()
     };
     Ok(Some(cluster.feature_level) >= supported
         && joined.iter().filter(is_ready).count() >= workers)

@@ -30,8 +30,7 @@ pub async fn run(watch: Watch, session: &mut Session<'_>) -> Result<(), Failure>
             }
             let cluster = session.api.cluster().await?;
             let mut text = text(&status, &cluster.members);
-            if !session.api.rules(session.consistency).await?.settings.protection
-            {
+            if !session.api.rules(session.consistency).await?.settings.protection {
                 text += HOW_TO_PROTECT;
             }
             session.screen.print(&text)

@@ -17,9 +17,7 @@ use drigs_client::spec::sbatch::{Mode, flags, getopt::Setting};
 use drigs_client::spec::{self, Draft, Nodes, Span, shell::Commands};
 use drigs_core::model::submit_context::Export;
 use drigs_core::model::submit_context::script::{ScriptCommand, normalize};
-use drigs_core::model::{
-    Backend, JobSpec, NodeRequirements, is_default, tmp_disk,
-};
+use drigs_core::model::{Backend, JobSpec, NodeRequirements, is_default, tmp_disk};
 
 /// The `#SBATCH` options that matter only to `sbatch` or `srun`, and so do not apply to a script that runs as an ordinary DRIGS
 /// job.
@@ -130,10 +128,7 @@ impl SlurmScript<'_> {
 
     /// Translates a script into an ordinary DRIGS job, which runs the script on every node and has no `srun` steps.
     /// The node count is raised when the requested tasks do not fit on one node.
-    async fn without_steps(
-        &self,
-        submitter: Submitter<'_>,
-    ) -> Result<Translation, Failure> {
+    async fn without_steps(&self, submitter: Submitter<'_>) -> Result<Translation, Failure> {
         let mut options = Options::new(Program::Sbatch);
         let mut select = |setting: &Setting, span: &Span| take_option(setting, span, &mut options);
         let script =
@@ -181,9 +176,7 @@ impl SlurmScript<'_> {
             [Opt::Ntasks, Opt::NodeList, Opt::NodeFile].into_iter().any(|it| options.has(it));
         let is_distributed =
             given.backend == Some(Backend::Distributed) || given.distribution.world_size.is_some();
-        if !options.has(Opt::Nodes)
-            && (is_distributed || given.nodes.is_some() || !needs_nodes)
-        {
+        if !options.has(Opt::Nodes) && (is_distributed || given.nodes.is_some() || !needs_nodes) {
             options.set(Opt::Nodes, "1");
             options.remove(Opt::NodeList);
             if options.has(Opt::NtasksPerNode) {
@@ -285,10 +278,7 @@ impl SlurmScript<'_> {
 }
 
 /// Adds the batch settings to the job, and removes those that the cluster does not support yet. Returns the warnings for the user.
-pub fn complete(
-    translation: Translation,
-    spec: &mut JobSpec,
-) -> Result<Vec<String>, Failure> {
+pub fn complete(translation: Translation, spec: &mut JobSpec) -> Result<Vec<String>, Failure> {
     translation.complete(spec).map_err(|failure| Failure::usage(failure.message))?;
     let warnings = translation.warnings;
     let Some(mut batch) = spec.batch.take() else { return Ok(warnings) };

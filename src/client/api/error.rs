@@ -39,10 +39,19 @@ pub enum ErrorReason {
     Superseded,
     /// Another node of the gang has committed the next snapshot first.
     StaleSnapshot,
+    /// No controller could be connected to.
+    NoConnection,
+    /// No controller responded in time.
+    NoResponse,
+    /// The controllers that responded cannot serve the call, as without a quorum.
+    NoService,
+    TlsRequired,
+    /// A certificate's dates do not fit the clock. The message has the remedy.
+    WrongClock,
 }
 
 impl ErrorReason {
-    pub(crate) const ALL: [Self; 10] = [
+    pub(crate) const ALL: [Self; 15] = [
         Self::Infeasible,
         Self::KeyReused,
         Self::OverQuota,
@@ -53,6 +62,11 @@ impl ErrorReason {
         Self::WorkerUnreachable,
         Self::Superseded,
         Self::StaleSnapshot,
+        Self::NoConnection,
+        Self::NoResponse,
+        Self::NoService,
+        Self::TlsRequired,
+        Self::WrongClock,
     ];
 
     /// Returns the code as gRPC and HTTP send it.
@@ -68,7 +82,18 @@ impl ErrorReason {
             Self::WorkerUnreachable => "WORKER_UNREACHABLE",
             Self::Superseded => "SUPERSEDED",
             Self::StaleSnapshot => "STALE_SNAPSHOT",
+            Self::NoConnection => "NO_CONNECTION",
+            Self::NoResponse => "NO_RESPONSE",
+            Self::NoService => "NO_SERVICE",
+            Self::TlsRequired => "TLS_REQUIRED",
+            Self::WrongClock => "WRONG_CLOCK",
         }
+    }
+
+    /// Whether the code only says why the cluster is out of reach. It chooses the advice, and scripts get the error's kind instead.
+    pub fn is_about_connection(self) -> bool {
+        use ErrorReason::{NoConnection, NoResponse, NoService, TlsRequired, WrongClock};
+        matches!(self, NoConnection | NoResponse | NoService | TlsRequired | WrongClock)
     }
 }
 
@@ -177,6 +202,10 @@ impl ApiError {
 
     pub fn with_reason(self, reason: ErrorReason) -> Self {
         ApiError { reason: Some(reason), ..self }
+    }
+
+    pub fn blames_clock(&self) -> bool {
+        self.reason == Some(ErrorReason::WrongClock)
     }
 
     pub fn is_superseded(&self) -> bool {

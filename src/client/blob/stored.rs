@@ -149,12 +149,8 @@ impl StoredFiles {
     ) -> Result<Option<StoredFiles>> {
         let filter = StoredFilter { kind: BlobKind::Output, ..filter };
         match StoredFiles::find(api, filter, consistency).await {
-            // An older controller does not know the kind.
-            Err(Error::Store(error))
-                if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied) =>
-            {
-                Ok(None)
-            }
+            // Only the job's owner may list this kind.
+            Err(Error::Store(error)) if error.kind == ErrorKind::Denied => Ok(None),
             found => found.map(|it| Some(it).filter(|it| !it.trees.is_empty())),
         }
     }

@@ -12,8 +12,8 @@ use tokio::time::Instant;
 
 use self::{log_reader::LogReader, route::Route, sender::Sender};
 use crate::api::{
-    Answer, Api as _, ApiError, Call, ErrorKind, ErrorReason, Handler,
-    MAX_LONG_POLL, MemberAction, Reply, SubmitRequest, Submitted, WaitAnswer,
+    Answer, Api as _, ApiError, Call, ErrorKind, ErrorReason, Handler, MAX_LONG_POLL, MemberAction,
+    Reply, SubmitRequest, Submitted, WaitAnswer,
     blob::Blobs,
     stream::{Duplex, StreamRequest},
     write_key::Sequence,
@@ -84,14 +84,7 @@ impl Client {
         let route = Route::new(controllers, connector)?;
         let listener = parking_lot::Mutex::new(None);
         let writes = parking_lot::Mutex::new(Sequence::new());
-        let sender = Arc::new(Sender {
-            route,
-            writes,
-            bearer,
-            deadline,
-            forwarding,
-            listener,
-        });
+        let sender = Arc::new(Sender { route, writes, bearer, deadline, forwarding, listener });
         Ok(Client { sender, dialer: dialer.with_timeout(deadline) })
     }
 

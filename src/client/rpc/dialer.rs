@@ -11,10 +11,11 @@ use tonic::{
     transport::Endpoint,
 };
 
-use crate::api::{ApiError, ErrorKind};
+use crate::api::{ApiError, ErrorKind, ErrorReason};
 use crate::rpc::{
     connector::{Connector, GrpcChannel},
     convert::{self, Failure},
+    tls::blames_clock,
     transport::{self, CONNECTION_WINDOW, MAX_HTTP2_FRAME, SLOW_LINK_TIMEOUT, STREAM_WINDOW},
 };
 use drigs_core::model::Sort as _;
@@ -154,7 +155,9 @@ pub fn status_error(address: &str, status: &Status) -> ApiError {
     match convert::from_status(status) {
         Failure::Answered(error) => error,
         Failure::Broken(reason) => {
-            ApiError::new(ErrorKind::Unavailable, format!("controller {address}: {reason}"))
+            let error =
+                ApiError::new(ErrorKind::Unavailable, format!("controller {address}: {reason}"));
+            ApiError { reason: blames_clock(status).then_some(ErrorReason::WrongClock), ..error }
         }
     }
 }

@@ -60,7 +60,9 @@ impl Requirement {
 /// It gives each write a key, and has the header on the submissions that this function looks for.
 pub(super) fn check_unmarked(call: &Call, has_key: bool) -> Result<(), ApiError> {
     let is_marked_since_floor = |request: &SubmitRequest| {
-        request.spec.remote.is_some() || request.spec.batch.is_some() || request.spec.sweep.is_some()
+        request.spec.remote.is_some()
+            || request.spec.batch.is_some()
+            || request.spec.sweep.is_some()
     };
     let is_too_old = match call {
         Call::Submit { request } if is_marked_since_floor(request) => true,
@@ -103,7 +105,8 @@ mod tests {
     fn the_innermost_field_of_the_highest_level_decides() {
         let field = |number, name, level, message| Field { number, name, level, message };
         let outer = [field(1, "old", 0, None), field(2, "spec", 40, Some(1))];
-        let inner = [field(1, "old", 0, None), field(2, "same", 40, None), field(3, "new", 41, None)];
+        let inner =
+            [field(1, "old", 0, None), field(2, "same", 40, None), field(3, "new", 41, None)];
         for (bytes, expected) in [
             (&b"\x08\x01"[..], None),
             (b"\x08\x01\x12\x02\x08\x01", Some("spec")),

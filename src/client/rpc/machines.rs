@@ -146,9 +146,11 @@ impl MachineClient {
                 return Err(refusal.clone());
             }
             if Instant::now() >= deadline {
+                let reason = errors.iter().find_map(|it| it.reason);
                 let mut causes: Vec<String> = errors.into_iter().map(|it| it.message).collect();
                 causes.dedup();
-                return Err(ApiError::new(ErrorKind::Unavailable, causes.join("; ")));
+                let error = ApiError::new(ErrorKind::Unavailable, causes.join("; "));
+                return Err(ApiError { reason, ..error });
             }
             sleep(RETRY_INTERVAL).await;
         }

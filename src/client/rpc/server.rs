@@ -22,7 +22,7 @@ use tonic::{service::Routes, transport::Server};
 pub use self::gate::{Audience, Gate};
 pub use self::hub::{Hub, Inbound, LogUpload, Outbound};
 use self::{connection::Caller, hub::HubService, maybe_tls::Trust};
-use crate::api::{ApiError, ErrorKind};
+use crate::api::{ApiError, ErrorKind, ErrorReason};
 use crate::rpc::{
     account::is_root_or_self,
     admit::{Admit, AdmitWorker, Credentials},
@@ -181,9 +181,11 @@ async fn encrypted_only(http1: Option<Http1Handler>, request: Call, next: Next) 
     let trust = request.extensions().get().map_or(Trust::Plain, Caller::trust);
     match trust {
         Trust::Encrypted | Trust::Controller => next.run(request).await,
-        Trust::Plain => deny(
-            "this cluster requires TLS: set --tls-ca or DRIGS_TLS_CA to the cluster's CA certificate",
-        ),
+        Trust::Plain => {
+            let message = "this cluster requires TLS: set --tls-ca or DRIGS_TLS_CA to the cluster's CA certificate";
+            let error = ApiError::new(ErrorKind::Denied, message);
+            convert::to_status(&error.with_reason(ErrorReason::TlsRequired)).into_http()
+        }
     }
 }
 

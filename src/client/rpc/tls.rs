@@ -304,14 +304,18 @@ impl Tls {
     }
 }
 
-/// Part of each error about the dates of a certificate.
-const CLOCK_REMEDY: &str =
-    "if either machine's clock is wrong, run `sudo timedatectl set-ntp true` there";
+/// The error of a connection whose certificate has dates that do not fit the clock.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct WrongClock(String);
 
-/// Whether an error's message says that a controller answered with a certificate whose dates do not fit the clock. Such a message
-/// includes its remedy.
-pub fn blames_clock(message: &str) -> bool {
-    message.contains(CLOCK_REMEDY)
+/// Whether a call failed because a controller answered with a certificate whose dates do not fit the clock.
+pub fn blames_clock(status: &tonic::Status) -> bool {
+    let mut causes =
+        std::iter::successors(Some(status as &dyn std::error::Error), |it| it.source());
+    causes.any(|it| {
+        it.downcast_ref().and_then(io::Error::get_ref).is_some_and(|it| it.is::<WrongClock>())
+    })
 }
 
 fn clock_error(fault: &str, limit: UnixTime, now: UnixTime, other_remedy: &str) -> io::Error {
@@ -320,9 +324,9 @@ fn clock_error(fault: &str, limit: UnixTime, now: UnixTime, other_remedy: &str) 
         let at = jiff::Timestamp::from_second(it.as_secs().cast_signed());
         at.unwrap_or(jiff::Timestamp::MAX).strftime("%F %R UTC")
     });
-    io::Error::other(format!(
-        "certificate {fault} at {limit}, and the clock here shows {now}; {CLOCK_REMEDY}{other_remedy}"
-    ))
+    io::Error::other(WrongClock(format!(
+        "certificate {fault} at {limit}, and the clock here shows {now}; if either machine's clock is wrong, run `sudo timedatectl set-ntp true` there{other_remedy}"
+    )))
 }
 
 /// Reads the client configuration from `DRIGS_TLS_CA`, for programs without a `--tls-ca` flag.

@@ -140,8 +140,8 @@ impl Checkpoints {
     ) -> Result<Vec<String>, ApiError> {
         let last = entries.last().expect("checked by the caller");
         let (source, dir) = (self.source, last.detail.as_deref().unwrap_or_default());
-        let is_one_worker = entries.iter().all(|it| it.worker == last.worker)
-            && self.output.more == 0;
+        let is_one_worker =
+            entries.iter().all(|it| it.worker == last.worker) && self.output.more == 0;
         if spec.has_files() || (task.is_none() && !is_one_worker) {
             return Err(refusal(format!(
                 "job {source} ran in `{dir}` on its workers, not in a directory that DRIGS made, so its files cannot be moved; run the command there again, without --resume"

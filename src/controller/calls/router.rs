@@ -117,12 +117,10 @@ impl Router {
         })
     }
 
-    /// Routes a request to act on a job, such as cancelling it. First adds an idempotency key if there is none and the cluster
-    /// supports keys, so that a retry cannot apply the action twice.
+    /// Routes a request to act on a job, such as cancelling it. First adds an idempotency key if there is none, so that a
+    /// retry cannot apply the action twice.
     fn act_with_key(&self, mut request: ActRequest) -> Answer<Reply> {
-        if self.0.local.replica.supports_action_keys() {
-            request.key.get_or_insert_with(new_key);
-        }
+        request.key.get_or_insert_with(new_key);
         self.0.handle(Call::ActOnJob { request })
     }
 
@@ -324,7 +322,7 @@ impl Forwarder {
             Some(cause) => {
                 unavailable(format!("this controller has not joined a cluster yet: {cause}"))
             }
-            None => unavailable(self.raft.why_leaderless()),
+            None => self.raft.why_leaderless(),
         }
     }
 }

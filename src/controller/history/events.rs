@@ -154,7 +154,7 @@ impl EventFeed {
     /// Such a cursor is invalid, because its Raft log position may now refer to a different event.
     fn is_foreign(&self, cursor: &EventCursor, consistency: Consistency) -> bool {
         let hashes = cursor.own.get(&CLUSTER_KEY).zip(self.cluster_hash());
-        // A cursor from an older controller has no hash. After a linearizable read, no valid cursor lies beyond the log.
+        // After a linearizable read, no valid cursor lies beyond the log.
         let is_ahead = consistency == Consistency::Linearizable
             && cursor.log.0 > self.raft.read_at(|_| ()).1.index;
         is_ahead || hashes.is_some_and(|(found, own)| *found != own)

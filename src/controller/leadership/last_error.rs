@@ -235,10 +235,7 @@ pub(super) mod tests {
         let end = |reason, output: &str, peers: &str| {
             let (worker, peers_error) = (Some("b".to_owned()), quote(peers));
             let mut ending = Ending { reason, ..failure(output) };
-            put_first(
-                &mut ending,
-                &Context { worker, has_peers: true, peers_error },
-            );
+            put_first(&mut ending, &Context { worker, has_peers: true, peers_error });
             (ending.message.unwrap_or_default(), ending.blames_peer, ending.failed_before_stop)
         };
         let (exit, stop) = (EndReason::Exit, EndReason::GangFailed);

@@ -8,13 +8,11 @@ use std::collections::BTreeMap;
 
 use self::assignments::{lost_after, run_lease};
 pub use self::assignments::{orders, orders_at, renewal_grant};
-pub(crate) use self::reports::{
-    room_commands, unpausable_commands, warning_commands,
-};
 pub use self::reports::{
     commands_for, progress_commands, release_commands, settle_command, stage_commands,
     vacate_command,
 };
+pub(crate) use self::reports::{room_commands, unpausable_commands, warning_commands};
 use super::autoscaler;
 use crate::workers::lease::Leases;
 use drigs_core::model::{

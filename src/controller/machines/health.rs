@@ -91,7 +91,9 @@ impl Facts<'_> {
             return Vec::new();
         };
         let (member, mut found) = (machine.member(self.members), Vec::new());
-        if let Some(level) = health.as_ref().map(|it| it.feature_level).filter(|it| *it < self.level) {
+        if let Some(level) =
+            health.as_ref().map(|it| it.feature_level).filter(|it| *it < self.level)
+        {
             let cause = format!(
                 "its program supports feature level {level}, and the cluster is at {}",
                 self.level

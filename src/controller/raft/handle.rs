@@ -26,7 +26,7 @@ use crate::raft::{
     replica::Replica, types, upgrade,
 };
 use crate::store::{self, EventBuffer};
-use drigs_client::api::{ClusterView, Position};
+use drigs_client::api::{ApiError, ClusterView, ErrorKind, ErrorReason, Position};
 use drigs_client::rpc::proto::{ProbeRequest, peer_server::PeerServer};
 use drigs_core::level::FLOOR;
 use drigs_core::model::lineage::{Relation, relation};
@@ -65,15 +65,18 @@ impl Raft {
         self.inner.bootstrap_blocker.borrow().clone()
     }
 
-    /// Returns the error message for a call that finds no leader.
-    pub fn why_leaderless(&self) -> String {
+    /// Returns the error for a call that finds no leader.
+    pub fn why_leaderless(&self) -> ApiError {
+        let error =
+            |cause: &str| ApiError::new(ErrorKind::Unavailable, format!("no leader: {cause}"));
         let clock = self.status().members.into_iter().find_map(|member| {
-            let cause = self.inner.network.failures.get(member.id)?;
-            drigs_client::rpc::tls::blames_clock(&cause)
-                .then(|| format!("controller {} rejects {}: {cause}", self.id(), member.address))
+            let cause = self.inner.network.failures.of_clock(member.id)?;
+            Some(format!("controller {} rejects {}: {cause}", self.id(), member.address))
         });
-        let otherwise = "a majority of the controllers cannot reach each other";
-        format!("no leader: {}", clock.as_deref().unwrap_or(otherwise))
+        match clock {
+            Some(cause) => error(&cause).with_reason(ErrorReason::WrongClock),
+            None => error("a majority of the controllers cannot reach each other"),
+        }
     }
 
     /// Returns the commands in the log after an index, committed or not.
@@ -302,7 +305,9 @@ impl Raft {
                 let raise = vec![Command::RaiseFeatureLevel { level }];
                 match self.propose_fenced(fence.clone(), raise).await {
                     Ok(_) => continue,
-                    Err(error) => tracing::warn!(level, %error, "cannot raise the feature level; retrying"),
+                    Err(error) => {
+                        tracing::warn!(level, %error, "cannot raise the feature level; retrying")
+                    }
                 }
             }
             tokio::time::sleep(FLOOR_RETRY).await;

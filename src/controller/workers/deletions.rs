@@ -35,8 +35,7 @@ pub fn commands(
             };
             // Unlike the recent events, the job's warning survives a restart.
             let warning = state.jobs.get(&attempt.task.job).and_then(|it| it.warning.as_deref());
-            (warning != Some(&text))
-                .then_some(text)
+            (warning != Some(&text)).then_some(text)
         })?;
         let is_same =
             |it: &ClusterEvent| matches!(&it.what, EventKind::Other(note) if note.text == text);

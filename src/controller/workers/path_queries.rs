@@ -15,8 +15,8 @@ use crate::raft::Raft;
 use drigs_client::rpc::session::{ControllerMessage, PathQuery, PathReport};
 use drigs_core::model::submit_context::{NEEDS_DIRECTORY, SHELL_VARIABLES};
 use drigs_core::model::{
-    Collect as _, DirectoryId, DirectoryMatch, HostPaths, IndexSet, JobSpec,
-    MissingPaths, ShellVariables, UserName, WorkerId, is_default,
+    Collect as _, DirectoryId, DirectoryMatch, HostPaths, IndexSet, JobSpec, MissingPaths,
+    ShellVariables, UserName, WorkerId, is_default,
 };
 use drigs_core::scheduler::directory::{self, PathAnswer};
 use drigs_core::scheduler::preferred_workers;

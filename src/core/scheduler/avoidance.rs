@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     model::{
-        Collect as _, CudaCode, GpuRequest, IndexSet, Job, JobId, JobSpec,
-        MissingPaths, Part, Slice, TaskId, Timestamp, WorkerId, WorkerName,
+        Collect as _, CudaCode, GpuRequest, IndexSet, Job, JobId, JobSpec, MissingPaths, Part,
+        Slice, TaskId, Timestamp, WorkerId, WorkerName,
     },
     scheduler::{
         View,
@@ -38,7 +38,12 @@ pub(super) fn job_class(state: &State, id: JobId, job: &Job, now: Timestamp) -> 
 
 /// Returns the workers and GPUs that a job avoids. Each step applies only if the job can still run after it. A job that
 /// [is exhausted](is_exhausted) ignores its refusals, so that its next attempt either finds a repaired worker or fails.
-pub(super) fn restrictions(state: &State, id: JobId, job: &Job, now: Timestamp) -> (Avoided, GpuFilter) {
+pub(super) fn restrictions(
+    state: &State,
+    id: JobId,
+    job: &Job,
+    now: Timestamp,
+) -> (Avoided, GpuFilter) {
     let takes_any =
         matches!(job.spec.request.gpus, GpuRequest { count: 1.., model: None, memory: None, .. });
     let small = small_size(state).filter(|_| takes_any);

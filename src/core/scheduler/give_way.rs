@@ -5,9 +5,7 @@
 //! waits again without using a retry.
 
 use super::{backfill::Reservation, context::Context, preemption::is_preemptible};
-use crate::{
-    model::{AttemptId, AttemptStage, Collect as _, Timestamp, WorkerId},
-};
+use crate::model::{AttemptId, AttemptStage, Collect as _, Timestamp, WorkerId};
 
 /// Stops the attempts that would still hold a worker when it is reserved for other users, if they give way or are preemptible.
 pub(super) fn to_reserved_workers(cx: &mut Context) {

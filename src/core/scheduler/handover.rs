@@ -7,8 +7,8 @@
 use super::{Planner, Scenario, View, lending::is_short, order::priority};
 use crate::{
     model::{
-        AttemptId, DatasetSource, EndReason, Ending, Job, PartStatus, Placement,
-        Slice, StateSet, TaskState, WorkerId,
+        AttemptId, DatasetSource, EndReason, Ending, Job, PartStatus, Placement, Slice, StateSet,
+        TaskState, WorkerId,
     },
     state::{Command, State, Target},
 };
@@ -52,8 +52,7 @@ pub fn requeue(state: &State, id: AttemptId, ending: &Ending) -> Option<Command>
         target: Target::Task(id.task),
         states: StateSet::from(vec![TaskState::Scheduled]),
     };
-    let is_handover = ending.reason == EndReason::Preempted
-        && !has_run;
+    let is_handover = ending.reason == EndReason::Preempted && !has_run;
     (is_handover && unstarted(state, id).is_some()).then_some(command)
 }
 

@@ -28,8 +28,7 @@ impl Terms {
         now: Timestamp,
     ) -> Terms {
         let shares_quota = shares_quota(state, lender, &job.spec.queue, &job.user);
-        if shares_quota || !stops_in_time(&job.spec)
-        {
+        if shares_quota || !stops_in_time(&job.spec) {
             return Terms::default();
         }
         let is_distant = start.is_none_or(|start| start > now + MAX_DELAY);

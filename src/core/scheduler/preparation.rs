@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, sync::Arc};
 use super::class::JobClass;
 use crate::{
     model::{
-        Assignment, AttemptId, Backend, BlobKind, Bytes, Container, DatasetSource,
-        DatasetUse, IdleGpuRule, InputTree, Job, JobId, JobSpec, MilliCpus, Millis, Slice, TaskId,
-        Timestamp, Worker, WorkerId,
+        Assignment, AttemptId, Backend, BlobKind, Bytes, Container, DatasetSource, DatasetUse,
+        IdleGpuRule, InputTree, Job, JobId, JobSpec, MilliCpus, Millis, Slice, TaskId, Timestamp,
+        Worker, WorkerId,
         submit_context::{RESOLVED_AT_START, SUBMIT_DIR},
     },
     state::State,

@@ -283,8 +283,8 @@ impl<'a> Round<'a> {
     /// Returns the waiting job that a placement would delay if the task's command started late.
     fn overtaken(&self, candidate: &Candidate<'a>, task: TaskId, parts: &Parts) -> Option<JobId> {
         let reservation = self.backfill.as_ref().filter(|it| it.job != candidate.id)?;
-        let can_be_late = candidate.job.spec.has_lead_time()
-            && !ignores_backfill(&self.cx, candidate, task);
+        let can_be_late =
+            candidate.job.spec.has_lead_time() && !ignores_backfill(&self.cx, candidate, task);
         let is_reserved =
             |(slot, resources): &(Slot, Resources)| !reservation.permits(*slot, resources, None);
         (can_be_late && parts.iter().any(is_reserved)).then_some(reservation.job)

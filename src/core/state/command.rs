@@ -8,10 +8,9 @@ use uuid::Uuid;
 use crate::level::FLOOR;
 use crate::model::{
     AttemptId, AttemptStage, Backend, BlobChange, Bytes, Capabilities, DatasetChange, Ending,
-    Epoch, Gpu, IdempotencyKey, IndexSet, JobId, JobSpec, JobUpdate, LabChange,
-    MilliCpus, Millis, NotifyChange, Placement, Queue, QueueName, RuleChange,
-    SecretChange, Silence, StateSet, TaskId, Timestamp, TokenChange, UserName, WorkerId,
-    WorkerName, topology::Topology,
+    Epoch, Gpu, IdempotencyKey, IndexSet, JobId, JobSpec, JobUpdate, LabChange, MilliCpus, Millis,
+    NotifyChange, Placement, Queue, QueueName, RuleChange, SecretChange, Silence, StateSet, TaskId,
+    Timestamp, TokenChange, UserName, WorkerId, WorkerName, topology::Topology,
 };
 
 /// One Raft log entry: commands that were proposed together. The proposer's leadership is checked once for all of them.

@@ -17,11 +17,7 @@ use drigs_client::api::{
 };
 use drigs_client::firewall::Firewall;
 use drigs_client::rpc::{
-    dialer::Dialer,
-    join_line::JoinLine,
-    machines::MachineClient,
-    pinned_ca::fingerprint,
-    tls::{Tls, blames_clock},
+    dialer::Dialer, join_line::JoinLine, machines::MachineClient, pinned_ca::fingerprint, tls::Tls,
 };
 use drigs_core::model::TokenHash;
 use drigs_worker::{agent::connection::credential::Credential, system::clock::wall_clock};
@@ -132,7 +128,7 @@ fn explain(error: ApiError, controllers: &[String]) -> anyhow::Error {
             anyhow!("the join line was revoked, or is unknown to the cluster; {INVITE}")
         }
         ErrorKind::Denied => anyhow!("{error}; {INVITE}"),
-        ErrorKind::Unavailable if blames_clock(&error.message) => anyhow!("cannot join: {error}"),
+        ErrorKind::Unavailable if error.blames_clock() => anyhow!("cannot join: {error}"),
         ErrorKind::Unavailable => anyhow!(
             "cannot join: {error}. Check that the cluster runs, that no firewall blocks it, and that this machine's clock is right: it shows {:.0}. To open a firewall, run on the cluster's machines {}",
             jiff::Timestamp::now(),

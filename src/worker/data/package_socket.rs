@@ -27,8 +27,7 @@ pub struct Question {
     pub proposal: Option<PackageList>,
 }
 
-/// It has no answer if the controllers are too old to keep lists.
-pub type Reply = Result<Option<PackageAnswer>, String>;
+pub type Reply = Result<PackageAnswer, String>;
 
 /// Binds the socket, replacing an earlier one. The caller must hold the data directory's lock.
 pub fn bind(dir: &DataDir) -> io::Result<UnixListener> {

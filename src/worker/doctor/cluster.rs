@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use super::{Check, check::CONTROLLERS, local_worker};
 use drigs_client::api::{Api, ApiError, ClusterView, Consistency, ErrorKind, WorkerView};
-use drigs_client::rpc::tls::blames_clock;
 use drigs_core::model::{Problem, ProblemKind};
 
 const WORKER: &str = "worker";
@@ -23,12 +22,12 @@ impl Cluster {
     /// Checks the health of the controllers, and the status that they report for this machine's worker, `name`.
     pub async fn query(api: &dyn Api, name: String) -> Cluster {
         let answer = api.cluster().await;
-        let is_unknown = answer.as_ref().is_err_and(|it| !blames_clock(&it.message));
+        let is_unknown = answer.as_ref().is_err_and(|it| !it.blames_clock());
         let check = match answer {
             // Only a call that needs the leader tries the other controllers.
             Ok(view) if view.leader.is_none() => {
                 match api.status(Consistency::Linearizable).await {
-                    Err(error) if blames_clock(&error.message) => failed(error),
+                    Err(error) if error.blames_clock() => failed(error),
                     Ok(_) | Err(_) => controllers(&view),
                 }
             }
@@ -83,7 +82,7 @@ impl Cluster {
 fn failed(error: ApiError) -> Check {
     let fix = match error.kind == ErrorKind::Denied {
         true => "set DRIGS_TOKEN_FILE to a file with a valid token",
-        false if blames_clock(&error.message) => {
+        false if error.blames_clock() => {
             "compare `date` on the machines, and correct the wrong clock"
         }
         false => {

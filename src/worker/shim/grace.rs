@@ -9,9 +9,9 @@ use super::{
     scope::Scope,
     stop_signal::{self, Delivery, Sent},
 };
-use crate::data::attempt_dir::{AttemptDir, Exit, Launch};
+use crate::data::attempt_dir::{AttemptDir, Launch};
 use crate::system::process::Process;
-use drigs_core::model::Millis;
+use drigs_core::model::{Ending, Millis};
 
 /// Interval between checks whether the processes in a stopping container have exited.
 const CONTAINER_INTERVAL: Duration = Duration::from_millis(50);
@@ -54,7 +54,7 @@ impl Grace {
     /// Records that the grace period has ended while it was in use, and says so once in the job's output.
     pub fn record_end(&mut self, length: Millis, dir: &AttemptDir) {
         if self.ended_after.replace(length).is_none() {
-            let _ = dir.append_notice(&Exit::describe_grace_end(length));
+            let _ = dir.append_notice(&Ending::describe_grace_end(length));
         }
     }
 

@@ -4,8 +4,8 @@ use std::cell::RefCell;
 
 use drigs_core::level::FEATURE_LEVEL;
 use drigs_core::model::{
-    Assignment, AttemptId, BlobHash, Bytes, DatasetChange, DatasetSource, DatasetUse,
-    EndReason, Ending, JobSpec, Millis, NewDataset, Timestamp, TreeRef,
+    Assignment, AttemptId, BlobHash, Bytes, DatasetChange, DatasetSource, DatasetUse, EndReason,
+    Ending, JobSpec, Millis, NewDataset, Timestamp, TreeRef,
 };
 use drigs_core::scheduler::handover::Datasets;
 use drigs_core::state::{Batch, Command};

@@ -112,10 +112,7 @@ async fn list_machines(
     }
 }
 
-fn reason_to_skip(
-    machine: &MachineView,
-    new: &Program,
-) -> Option<String> {
+fn reason_to_skip(machine: &MachineView, new: &Program) -> Option<String> {
     let MachineReport { program, architecture, accepts_upgrades, leaving, health, .. } =
         &machine.report;
     let has_controller = health.as_ref().is_none_or(|it| it.controller_program == new.hash);

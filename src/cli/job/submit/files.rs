@@ -25,8 +25,8 @@ use drigs_client::spec::{
     files::{LeftOut, Reason, Selection},
 };
 use drigs_core::model::{
-    BlobHash, Bytes, Collect as _, Files, GitHistory, GitState, JobSpec, Project,
-    Remote, Sort as _, TreeRef,
+    BlobHash, Bytes, Collect as _, Files, GitHistory, GitState, JobSpec, Project, Remote,
+    Sort as _, TreeRef,
 };
 
 /// A dummy reference to uploaded files, so that a job spec can be validated before its files are uploaded.

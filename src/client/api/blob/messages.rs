@@ -21,11 +21,6 @@ pub const MAX_BATCH_CHUNKS: usize = 4096;
 /// Time after which a pause of garbage collection ends unless it is renewed.
 pub const MAX_PAUSE: Duration = Duration::from_secs(600);
 
-// Release 0.3.0 has no reason codes, and recognizes these errors by their phrases.
-pub(crate) const FULL: &str = "storage is full";
-pub(crate) const INCOMPLETE: &str = "the upload is incomplete";
-pub(crate) const COPYING: &str = "stored job data is still being copied";
-
 /// Selects the user whose stored data a request accesses. Each user's chunks are stored separately, so knowing the hash of another
 /// user's chunk gives no access to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -204,19 +199,19 @@ pub fn over_quota(owner: &UserName, quota: impl Display, used: impl Display) -> 
 }
 
 pub fn full(cause: impl Display) -> ApiError {
-    ApiError::new(ErrorKind::Conflict, format!("{FULL}: {cause}"))
+    ApiError::new(ErrorKind::Conflict, format!("storage is full: {cause}"))
         .with_reason(ErrorReason::StorageFull)
 }
 
 pub fn incomplete(owner: &UserName, hash: BlobHash) -> ApiError {
-    let message =
-        format!("{INCOMPLETE}: {owner} has no stored chunk {hash}; upload the files again");
+    let message = format!(
+        "the upload is incomplete: {owner} has no stored chunk {hash}; upload the files again"
+    );
     ApiError::new(ErrorKind::Conflict, message).with_reason(ErrorReason::UploadIncomplete)
 }
 
 pub fn still_copying() -> ApiError {
-    let message =
-        format!("{COPYING} between the controllers; `drigs storage status` shows the progress");
+    let message = "stored job data is still being copied between the controllers; `drigs storage status` shows the progress";
     ApiError::new(ErrorKind::Unavailable, message).with_reason(ErrorReason::StillCopying)
 }
 

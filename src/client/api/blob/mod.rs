@@ -11,7 +11,6 @@ pub use self::gang::{Board, Exchange, GangRoots, MAX_NOTE_BYTES, NodeRoot, Peer}
 pub use self::handle::{Blobs, ChunkStore};
 #[cfg(any(test, feature = "testing", fuzzing))]
 pub use self::memory::MemoryStore;
-pub(crate) use self::messages::{COPYING, FULL, INCOMPLETE};
 pub use self::messages::{
     ChunkHold, MAX_PAUSE, MAX_PUT_BYTES, Operation, PeerRequest, Request, Response, full,
     incomplete, is_copying, no_such_chunk, still_copying, unexpected_response, unsupported,

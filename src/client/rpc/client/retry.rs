@@ -6,7 +6,6 @@ use rand::RngExt;
 use tokio::time::Instant;
 
 use crate::api::{ApiError, ErrorKind, ErrorReason};
-use crate::rpc::tls::blames_clock;
 
 /// The failure of one try to call a controller, classified by whether a retry can help.
 #[derive(Debug)]
@@ -26,6 +25,8 @@ pub(super) enum Contact {
     Answered(Option<ErrorReason>),
     /// The controller may have received the request, but did not respond in time.
     TimedOut,
+    /// The controller's certificate has dates that do not fit the clock.
+    WrongClock,
     Unreachable,
 }
 
@@ -64,7 +65,7 @@ impl TryError {
             TryError::Unavailable(FailedTry { address, reason, contact }) => {
                 let message = match contact {
                     Contact::Answered(_) => reason,
-                    Contact::TimedOut | Contact::Unreachable => {
+                    Contact::TimedOut | Contact::WrongClock | Contact::Unreachable => {
                         format!("the leader at {address}: {reason}")
                     }
                 };
@@ -80,7 +81,7 @@ impl TryError {
 impl FailedTry {
     /// Whether the try shows that a controller runs at the address.
     fn is_answer(&self) -> bool {
-        self.contact.is_answer() || blames_clock(&self.reason)
+        matches!(self.contact, Contact::Answered(_) | Contact::WrongClock)
     }
 
     /// Returns the controller's message if the try failed only because a worker is unreachable.
@@ -90,12 +91,12 @@ impl FailedTry {
 }
 
 impl Contact {
-    fn is_answer(self) -> bool {
-        matches!(self, Contact::Answered(_))
-    }
-
     fn reason(self) -> Option<ErrorReason> {
-        if let Contact::Answered(reason) = self { reason } else { None }
+        match self {
+            Contact::Answered(reason) => reason,
+            Contact::WrongClock => Some(ErrorReason::WrongClock),
+            Contact::TimedOut | Contact::Unreachable => None,
+        }
     }
 }
 
@@ -134,10 +135,10 @@ impl Retries {
         let backoff = self.backoff.mul_f64(rand::rng().random_range(0.5..1.0));
         self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
         if backoff + MIN_TRY_TIME >= self.end.left() {
-            return Err(overloaded.unwrap_or_else(|| ApiError {
-                reason: self.tried.iter().find_map(|it| it.contact.reason()),
-                ..self.final_error()
-            }));
+            let (message, summary) = self.summary();
+            let reason = self.tried.iter().find_map(|it| it.contact.reason()).unwrap_or(summary);
+            let error = ApiError::new(ErrorKind::Unavailable, message).with_reason(reason);
+            return Err(overloaded.unwrap_or(error));
         }
         tokio::time::sleep(backoff).await;
         Ok(())
@@ -152,28 +153,26 @@ impl Retries {
         }
     }
 
-    fn final_error(&self) -> ApiError {
+    /// Describes all failed tries.
+    fn summary(&self) -> (String, ErrorReason) {
         if let Some(cause) = self.tried.iter().find_map(FailedTry::worker_problem) {
-            return ApiError::new(ErrorKind::Unavailable, format!("{cause}; see `drigs workers`"));
+            return (format!("{cause}; see `drigs workers`"), ErrorReason::WorkerUnreachable);
         }
         let reason = self.tried.first().map_or("", |it| &it.reason);
         let agrees = |it: &FailedTry| it.is_answer() && it.reason == reason;
         if self.tried.len() > 1 && self.tried.iter().all(agrees) {
-            let message = format!("no controller could answer: {reason}");
-            return ApiError::new(ErrorKind::Unavailable, message);
+            return (format!("no controller could answer: {reason}"), ErrorReason::NoService);
         }
         let tried: Vec<String> =
             self.tried.iter().map(|it| format!("{} ({})", it.address, it.reason)).collect();
         let tried = tried.join(", ");
-        let message = if self.tried.iter().any(FailedTry::is_answer) {
-            format!("no controller could answer: tried {tried}")
+        if self.tried.iter().any(FailedTry::is_answer) {
+            (format!("no controller could answer: tried {tried}"), ErrorReason::NoService)
         } else if self.tried.iter().any(|it| it.contact == Contact::TimedOut) {
-            format!("no controller answered in time: tried {tried}")
+            (format!("no controller answered in time: tried {tried}"), ErrorReason::NoResponse)
         } else {
-            format!(
-                "no controller reachable: tried {tried}; start a controller or check DRIGS_CONTROLLERS"
-            )
-        };
-        ApiError::new(ErrorKind::Unavailable, message)
+            let remedy = "start a controller or check DRIGS_CONTROLLERS";
+            (format!("no controller reachable: tried {tried}; {remedy}"), ErrorReason::NoConnection)
+        }
     }
 }

@@ -16,13 +16,12 @@ use tonic::{
 
 use super::retry::{Contact, Deadline, FailedTry, Retries, TryError};
 use super::route::{Connection, Route, Stub};
-use crate::api::{
-    Answer, ApiError, Call, CallKind, ErrorKind, Handler, Method, Reply, write_key,
-};
+use crate::api::{Answer, ApiError, Call, CallKind, ErrorKind, Handler, Method, Reply, write_key};
 use crate::rpc::{
     codec::{API_SERVICE, RawCodec},
     convert::{self, Failure},
     level::{self, Requirement},
+    tls::blames_clock,
     transport::{FORWARDED_HEADER, MEMBERS_HEADER, MESSAGE_LIMIT, until_error},
 };
 use drigs_core::state::WriteKey;
@@ -233,7 +232,8 @@ impl Sender {
         call: &Outgoing,
         end: Deadline,
     ) -> Result<Frames, TryError> {
-        let mut calling = Box::pin(invoke(connection.stub.clone(), call.method, self.request(call, end)));
+        let mut calling =
+            Box::pin(invoke(connection.stub.clone(), call.method, self.request(call, end)));
         // A hung controller must not use up the whole deadline while another one could respond.
         let share = if self.forwarding { self.deadline } else { self.deadline / 3 };
         loop {
@@ -264,7 +264,9 @@ impl Sender {
         let error = match convert::from_status(status) {
             Failure::Answered(error) => error,
             Failure::Broken(reason) => {
-                return self.fail_over(connection, reason, Contact::Unreachable);
+                let contact =
+                    if blames_clock(status) { Contact::WrongClock } else { Contact::Unreachable };
+                return self.fail_over(connection, reason, contact);
             }
         };
         connection.mark_response();

@@ -55,7 +55,8 @@ pub(crate) fn from_status(status: &Status) -> Failure {
     if let Some(kind) = marked_kind(status) {
         let message = status.message();
         let code = status.metadata().get(REASON_HEADER);
-        let reason = code.and_then(|code| ErrorReason::ALL.into_iter().find(|it| code == it.as_str()));
+        let reason =
+            code.and_then(|code| ErrorReason::ALL.into_iter().find(|it| code == it.as_str()));
         let error = ApiError::new(kind, message);
         return Failure::Answered(ApiError { at: position(status), reason, ..error });
     }
@@ -185,5 +186,4 @@ mod tests {
             assert_eq!(received(&to_status(&error)), error);
         }
     }
-
 }

@@ -74,7 +74,11 @@ async fn peer_routes_require_a_controller_certificate() {
     assert_eq!(call(&open, Some(load(dir, "own"))).await, Ok(()));
     let plain =
         "this cluster requires TLS: set --tls-ca or DRIGS_TLS_CA to the cluster's CA certificate";
-    assert_eq!(call(&open, None).await, denied(plain));
+    let required = ApiError::new(ErrorKind::Denied, plain);
+    assert_eq!(
+        call(&open, None).await,
+        Err(required.with_reason(crate::api::ErrorReason::TlsRequired))
+    );
     serving.abort();
 
     let routes = services(Arc::new(Fake::default())).into_routes();
@@ -202,7 +206,7 @@ async fn renewed_certificates_are_used_without_a_restart() {
 /// https://github.com/openssl/openssl/issues/14771 and https://github.com/moby/moby/issues/25112: the error did not name the clock.
 #[tokio::test]
 async fn only_a_certificate_outside_its_dates_names_the_clock() {
-    use crate::rpc::{authority, tls::blames_clock};
+    use crate::rpc::authority;
     use drigs_core::model::{Millis, Timestamp};
 
     let (now, year) = (crate::wall_clock(), Millis::from_hours(365 * 24));
@@ -218,9 +222,10 @@ async fn only_a_certificate_outside_its_dates_names_the_clock() {
         }
         let tls = load(dir.path(), "own");
         let (address, serving) = start(services(Arc::new(Fake::default())), tls.clone()).await;
-        let message = call(&address, Some(tls)).await.unwrap_err().message;
+        let error = call(&address, Some(tls)).await.unwrap_err();
+        let message = &error.message;
         assert!(message.contains(expected), "{message}");
-        assert_eq!(blames_clock(&message), is_trusted, "{message}");
+        assert_eq!(error.blames_clock(), is_trusted, "{message}");
         assert_eq!(message.contains("start a controller"), !is_trusted, "{message}");
         serving.abort();
     };

@@ -3,8 +3,8 @@
 use super::assignments::run_lease;
 use crate::leadership::{last_error, left_out};
 use drigs_core::model::{
-    AttemptId, AttemptReport, AttemptStage, BlobKind, Collect as _, EndReason, Hold,
-    Job, Millis, Part, PartStatus, Phase, Progress, Sort as _, StopReason, WorkerId,
+    AttemptId, AttemptReport, AttemptStage, BlobKind, Collect as _, EndReason, Hold, Job, Millis,
+    Part, PartStatus, Phase, Progress, Sort as _, StopReason, WorkerId,
 };
 use drigs_core::scheduler::{handover, has_other_gpus, may_try_elsewhere};
 use drigs_core::state::{Command, State};
@@ -191,10 +191,10 @@ fn command_for(state: &State, worker: WorkerId, report: &AttemptReport) -> Optio
         return None;
     }
     let mut ending = ending.clone();
+    // A worker of the previous release lacks the field.
+    ending.lacks_directory |= ending.says_it_lacks_directory();
     let is_final = std::mem::take(&mut ending.is_final);
-    let code = ending
-        .cuda_code
-        .take();
+    let code = ending.cuda_code.take();
     if ending.reason == EndReason::StartFailed {
         let (job, is_mismatch) = (state.jobs.get(&attempt.task.job), code.is_some());
         ending.cuda_code = code.filter(|code| {
@@ -202,10 +202,7 @@ fn command_for(state: &State, worker: WorkerId, report: &AttemptReport) -> Optio
         });
         ending.blameless = match is_mismatch {
             true => ending.cuda_code.is_some(),
-            false => {
-                !is_final
-                    && may_try_elsewhere(state, attempt.task, worker)
-            }
+            false => !is_final && may_try_elsewhere(state, attempt.task, worker),
         };
         if is_mismatch && !ending.blameless {
             ending.append_message("no other worker that the job may use suits either: install a build for these GPUs and drivers, or pass --min-cuda none if the job does not use that package on the GPU");

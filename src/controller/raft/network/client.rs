@@ -42,7 +42,7 @@ use crate::raft::{
 use crate::store::{self, DataDir, chunk::ChunkReader};
 use drigs_client::rpc::{
     connector::{Connector, GrpcChannel},
-    convert::{Malformed, root_cause},
+    convert::Malformed,
     proto::{
         AppendRequest, JoinRequest, ProbeRequest, ProbeResponse, SnapshotPiece,
         peer_client::PeerClient,
@@ -317,7 +317,7 @@ impl Peer {
         let failures = &self.network.failures;
         match &opened {
             Ok(_) => failures.clear(member),
-            Err(status) => failures.record(member, root_cause(status)),
+            Err(status) => failures.record(member, status),
         }
         let answers = opened.map_err(|status| self.failed(status))?;
         Ok(answers.into_inner().map(move |answer| {

@@ -166,6 +166,12 @@ pub struct Ending {
     /// This node was stopped because of such an error on another, but its program had already printed the error in the message.
     #[serde(default, skip_serializing_if = "is_default")]
     pub failed_before_stop: bool,
+    /// The worker refused the attempt, because the job's directory is not mounted or does not answer.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lacks_directory: bool,
+    /// The grace period at whose end a program with a handler for the stop signal was killed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grace_ended: Option<Millis>,
     /// The package that caused this start failure, because it cannot use the worker's driver or GPUs. The state machine moves it
     /// to the job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -402,11 +408,11 @@ const DISPLAY_TEXTS: [(&str, &str); 6] = [
 ];
 
 impl Ending {
-    /// The start of the clause in which a worker says that a program with a handler for the stop signal needed more time.
+    /// How [`Ending::grace_ended`] is stored below [`ENDING_FIELDS`](crate::level::ENDING_FIELDS): as the start of a clause of the message.
     pub const GRACE_ENDED: &str = "the job was killed when its grace period";
     /// The start of the clause in which a worker says where it keeps the attempt's files.
     pub const FILES_REMAIN: &str = "the job's files remain on worker";
-    /// The start of the message with which a worker refuses an attempt, because the job's directory is not mounted or does not answer.
+    /// Like [`Self::GRACE_ENDED`], for [`Ending::lacks_directory`].
     pub const LACKS_DIRECTORY: &str = "the job's directory is unavailable";
 
     pub fn new(reason: EndReason, at: Timestamp) -> Self {
@@ -425,6 +431,8 @@ impl Ending {
             needed_room: None,
             has_output: false,
             blames_peer: false,
+            lacks_directory: false,
+            grace_ended: None,
             failed_before_stop: false,
             cuda_code: None,
             results: None,
@@ -475,10 +483,15 @@ impl Ending {
         self.blameless || self.reason.is_clusters_fault()
     }
 
-    /// Whether the message starts with [`Ending::LACKS_DIRECTORY`].
-    pub fn lacks_directory(&self) -> bool {
+    /// Returns [`Ending::lacks_directory`] of an ending from before that field.
+    pub fn says_it_lacks_directory(&self) -> bool {
         self.reason == EndReason::NodeLost
             && self.message.as_ref().is_some_and(|it| it.starts_with(Ending::LACKS_DIRECTORY))
+    }
+
+    /// Describes [`Ending::grace_ended`].
+    pub fn describe_grace_end(length: Millis) -> String {
+        format!("{} of {length} ended (if it was still saving, raise --grace)", Ending::GRACE_ENDED)
     }
 
     /// Whether the attempt ran out of disk or memory, much of which others held. It may fit elsewhere or later, or grow without limit.

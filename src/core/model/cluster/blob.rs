@@ -214,8 +214,7 @@ pub struct InputTree {
     pub directory: String,
 }
 
-impl BlobChange {
-}
+impl BlobChange {}
 
 impl BlobHash {
     pub fn of(bytes: &[u8]) -> BlobHash {

@@ -499,7 +499,8 @@ impl JobSpec {
     /// which `apply` checks, and which therefore cannot change for a job that older controllers accept.
     pub fn placement_capabilities(&self) -> Capabilities {
         let has_path = self.uses_container() && self.container.iter().any(|it| it.is_path());
-        self.required_capabilities() | if has_path { Capabilities::APPTAINER } else { Capabilities::NONE }
+        self.required_capabilities()
+            | if has_path { Capabilities::APPTAINER } else { Capabilities::NONE }
     }
 
     /// Returns the paths that may have a sweep's placeholders: those of the artifacts, the results, the checkpoints and the standard streams.

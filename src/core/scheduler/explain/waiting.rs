@@ -3,8 +3,8 @@
 use super::unavailable_gpus::unavailable_gpus;
 use crate::{
     model::{
-        Blocker, Condition, EndReason, Job, JobId, Layout, Millis, Reservation,
-        Sort as _, TaskId, TaskStatus, Timestamp, WaitReason, WorkerId, counted,
+        Blocker, Condition, EndReason, Job, JobId, Layout, Millis, Reservation, Sort as _, TaskId,
+        TaskStatus, Timestamp, WaitReason, WorkerId, counted,
     },
     scheduler::{
         Reasons,
@@ -169,7 +169,7 @@ impl Waiting<'_> {
                 let what = if is_memory { "free memory" } else { "disk space" };
                 return Some(format!("{task} waits for {what}, and tries again {retry}{why}"));
             }
-            if last.as_ref().is_some_and(|it| it.lacks_directory()) {
+            if last.as_ref().is_some_and(|it| it.lacks_directory || it.says_it_lacks_directory()) {
                 return Some(format!(
                     "{task} waits for its directory, and tries again {retry}{why}"
                 ));

@@ -21,10 +21,7 @@ fn a_worker_with_a_low_disk_takes_only_cleanup_jobs() {
 #[test]
 fn a_worker_that_is_full_for_one_user_takes_the_jobs_of_the_others() {
     let fixture = &mut Fixture::default();
-    run(
-        fixture,
-        "worker a; worker b; job j user bob label worker=a; plan; full a for bob",
-    );
+    run(fixture, "worker a; worker b; job j user bob label worker=a; plan; full a for bob");
     let others = "job j user ann label worker=a; job j user bob label cleanup=a";
     let plan = run(fixture, &format!("{others}; job j user bob label worker=b; follow"));
     assert!(

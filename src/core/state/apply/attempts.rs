@@ -7,7 +7,7 @@ use crate::level::{
     OOM_CAUSES, OVERLAP_LEVEL, PROJECTS_LEVEL, SHARED_CLUSTER_LEVEL, STAGES_LEVEL,
     USABLE_GPUS_LEVEL, WAITING_LEVEL, WORKER_TIMES,
 };
-use crate::level::{COORDINATED_GANGS, EXIT_IMPLIES_START, OUTPUT_FILES_LEVEL};
+use crate::level::{COORDINATED_GANGS, ENDING_FIELDS, EXIT_IMPLIES_START, OUTPUT_FILES_LEVEL};
 use crate::model::{
     Attempt, AttemptId, AttemptStage, Batch, EndReason, Ending, Epoch, GpuFaults, Job, JobId,
     Millis, Part, PartStatus, Placement, Results, Slice, StopReason, Tail, Task, TaskId,
@@ -391,6 +391,8 @@ impl State {
             has_output: false,
             blames_peer: ending.blames_peer && level >= COORDINATED_GANGS,
             failed_before_stop: ending.failed_before_stop && level >= COORDINATED_GANGS,
+            lacks_directory: ending.lacks_directory && level >= ENDING_FIELDS,
+            grace_ended: ending.grace_ended.filter(|_| level >= ENDING_FIELDS),
             ..ending
         };
         let failed = !has_command_succeeded(&ending, level);
@@ -677,16 +679,20 @@ fn attempt_outcome(attempt: &Attempt, has_steps: bool, level: u32) -> Ending {
 fn outcome_message(attempt: &Attempt, ending: &Ending, level: u32) -> Option<String> {
     let endings = attempt.parts.iter().filter_map(Part::ending);
     let causes = endings.clone().filter(|it| it.failed_before_stop && ending.blames_peer);
-    let message = causes.min_by_key(|it| it.at).unwrap_or(ending).message.clone();
-    let mut outcome = Ending { message, ..Ending::new(ending.reason, ending.at) };
+    let cause = causes.min_by_key(|it| it.at).unwrap_or(ending);
+    let mut outcome =
+        Ending { message: cause.message.clone(), ..Ending::new(ending.reason, ending.at) };
     let cut_short = |it: &Ending| {
+        if level >= ENDING_FIELDS {
+            return it.grace_ended.map(Ending::describe_grace_end);
+        }
         let mut clauses = it.message.as_deref()?.split("; ");
         clauses.find(|it| it.starts_with(Ending::GRACE_ENDED)).map(str::to_owned)
     };
     // After a failure, the other nodes usually wait for the failed one until they are killed.
     let mut stopped = endings.filter(|it| it.reason == ending.reason);
     if level >= COORDINATED_GANGS
-        && cut_short(&outcome).is_none()
+        && cut_short(cause).is_none()
         && let Some(clause) = stopped.find_map(cut_short)
     {
         outcome.append_message(&clause);

@@ -2,8 +2,8 @@
 
 use super::vram::Demand;
 use crate::level::{
-    BLAME_LEVEL, EXACT_RESULTS_LEVEL, EXISTING_LABS, FAILURE_RESET, GANGS, OOM_CAUSES, RULES,
-    WORKER_TIMES,
+    BLAME_LEVEL, ENDING_FIELDS, EXACT_RESULTS_LEVEL, EXISTING_LABS, FAILURE_RESET, GANGS,
+    OOM_CAUSES, RULES, WORKER_TIMES,
 };
 use crate::model::{
     Attempt, Collect as _, EndReason, Ending, Millis, Part, Retry, RetryCause, StopReason, Task,
@@ -47,7 +47,11 @@ pub(super) fn next_retry(
         Some(StopReason::Preempted | StopReason::GangFailed) | None => {}
     }
     let is_crowded_out = level >= BLAME_LEVEL && ending.is_crowded_out();
-    let lacks_directory = level >= EXISTING_LABS && ending.lacks_directory();
+    let lacks_directory = match level {
+        ..EXISTING_LABS => false,
+        EXISTING_LABS..ENDING_FIELDS => ending.says_it_lacks_directory(),
+        ENDING_FIELDS.. => ending.lacks_directory,
+    };
     if lacks_directory || (ending.lacks_room && !is_crowded_out) {
         let full =
             attempt.parts.iter().filter(is_worker_fault).map(|it| it.slice.worker).into_set();

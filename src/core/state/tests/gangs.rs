@@ -2,7 +2,7 @@
 
 use expect_test::expect;
 
-use crate::level::COORDINATED_GANGS;
+use crate::level::{COORDINATED_GANGS, ENDING_FIELDS};
 use crate::model::{EndReason, Ending, Timestamp};
 use crate::state::testing::{World, check, parse_command};
 use crate::state::{Command, Event};
@@ -368,6 +368,14 @@ fn the_message_comes_from_the_node_with_the_cause() {
         assert_eq!(message(COORDINATED_GANGS - 1, endings.clone()), (reason, before.to_owned()));
         assert_eq!(message(COORDINATED_GANGS, endings), (reason, after.to_owned()));
     }
+
+    let grace = crate::model::Millis::from_secs(5);
+    let killed = Ending { grace_ended: Some(grace), ..with(timeout, "reworded") };
+    let endings = |last| [with(timeout, "limit"), with(timeout, "limit"), last];
+    let described = format!("limit; {}", Ending::describe_grace_end(grace));
+    assert_eq!(message(ENDING_FIELDS, endings(killed.clone())).1, described);
+    assert_eq!(message(ENDING_FIELDS - 1, endings(killed)).1, "limit");
+    assert_eq!(message(ENDING_FIELDS, endings(with(timeout, &cut_short))).1, "limit");
 }
 
 #[test]

@@ -127,6 +127,8 @@ pub struct Now {
 pub struct Conditions {
     /// Why the worker starts no jobs at all.
     pub blocker: Option<String>,
+    /// Why the job's directory is unavailable.
+    pub missing_directory: Option<String>,
     /// Whether the attempt is not known to be still assigned, or a check of its GPUs, peers or user is still running.
     pub is_undecided: bool,
     /// Why the worker's disk has no room for this job.
@@ -147,7 +149,10 @@ impl Conditions {
         let full = |needed_room, why| Ending { lacks_room: true, needed_room, ..lost(why) };
         let refusal = self.missing_room.map(|(room, why)| full(Some(room), why)).or(refusal);
         let refusal = self.low_disk.map(|why| full(None, why)).or(refusal);
-        let refusal = self.blocker.map(lost).or(refusal.filter(|_| !self.is_undecided));
+        let directory =
+            self.missing_directory.map(|why| Ending { lacks_directory: true, ..lost(why) });
+        let refusal =
+            self.blocker.map(lost).or(directory).or(refusal.filter(|_| !self.is_undecided));
         match refusal.filter(|_| *stage == Stage::Waiting) {
             Some(outcome) => Some(Event::Finished(outcome)),
             None => (!self.is_undecided).then_some(Event::Admitted { needs_download }),

@@ -70,8 +70,8 @@ impl Admission {
             || gpus.is_checking(&assignment.slice.gpus)
             || directory != Ok(true)
             || removal == Ok(false);
-        let blocker = blocker.or(directory.err());
-        Conditions { blocker, is_undecided, low_disk, missing_room, refusal: removal.err() }
+        let (missing_directory, refusal) = (directory.err(), removal.err());
+        Conditions { blocker, missing_directory, is_undecided, low_disk, missing_room, refusal }
     }
 
     /// Call it after asking for the conditions of all waiting attempts. See [`Directories::forget_refusals`].

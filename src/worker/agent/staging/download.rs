@@ -34,7 +34,7 @@ use crate::data::secrets::SecretEnv;
 use crate::data::settings::steps;
 use crate::data::{self, room};
 use crate::system::{account::Account, space::Space};
-use drigs_client::api::{ErrorKind, ErrorReason, blob::ChunkStore};
+use drigs_client::api::{ErrorKind, blob::ChunkStore};
 use drigs_client::blob::FileTimes;
 use drigs_client::blob::{self, Dir, Extractor, Limits, Tree};
 use drigs_client::{
@@ -477,13 +477,7 @@ impl Download {
         if !needs_data && !is_retry {
             return Ok(Downloads::default());
         }
-        let listed = match self.client.downloads().await {
-            // A cluster whose feature level is too low for stored data has no earlier output either.
-            Err(error) if !needs_data && error.reason == Some(ErrorReason::UpgradeNeeded) => {
-                Ok(Downloads::default())
-            }
-            listed => listed.map_err(blob::Error::from),
-        };
+        let listed = self.client.downloads().await.map_err(blob::Error::from);
         listed.context("cannot find the job's inputs and checkpoints")
     }
 }

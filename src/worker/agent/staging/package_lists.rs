@@ -11,7 +11,6 @@ use tracing::debug;
 
 use super::client::Client;
 use crate::data::package_socket::{Question, Reply};
-use drigs_client::api::ErrorReason;
 
 /// Time after which a failed `accept`, as for lack of descriptors, is repeated.
 const ACCEPT_RETRY: Duration = Duration::from_millis(200);
@@ -35,10 +34,7 @@ async fn relay(mut stream: UnixStream, client: Client) -> io::Result<()> {
     let mut text = Vec::new();
     stream.read_to_end(&mut text).await?;
     let Question { attempt, key, proposal } = serde_json::from_slice(&text)?;
-    let reply: Reply = match (Client { attempt, ..client }).packages(key, proposal).await {
-        Ok(answer) => Ok(Some(answer)),
-        Err(error) if error.reason == Some(ErrorReason::UpgradeNeeded) => Ok(None),
-        Err(error) => Err(error.message),
-    };
+    let answer = Client { attempt, ..client }.packages(key, proposal).await;
+    let reply: Reply = answer.map_err(|error| error.message);
     stream.write_all(&serde_json::to_vec(&reply)?).await
 }

@@ -477,18 +477,15 @@ impl Exit {
             Ended::SupervisorLost => Some("the process that supervised the job was killed".into()),
             Ended::Rebooted => Some("the machine was restarted".into()),
         };
+        outcome.grace_ended = self.grace_ended;
         if let Some(length) = self.grace_ended {
-            outcome.append_message(&Exit::describe_grace_end(length));
+            outcome.append_message(&Ending::describe_grace_end(length));
         }
         if let Some(error) = &self.epilog {
             let before = outcome.message.map(|message| format!("{message}; ")).unwrap_or_default();
             outcome.message = Some(format!("{before}{error}"));
         }
         outcome
-    }
-
-    pub(crate) fn describe_grace_end(length: Millis) -> String {
-        format!("{} of {length} ended (if it was still saving, raise --grace)", Ending::GRACE_ENDED)
     }
 
     fn explanation(&self) -> Option<String> {

@@ -741,6 +741,8 @@ fn outcome() -> Ending {
         needed_room: None,
         has_output: false,
         blames_peer: false,
+        lacks_directory: false,
+        grace_ended: None,
         failed_before_stop: false,
         cuda_code: None,
         metrics: None,

@@ -133,16 +133,24 @@ fn a_job_gains_only_workers_that_have_everything() {
 
 #[test]
 fn a_task_whose_directory_is_unavailable_never_runs_out_of_tries() {
-    let mut cluster = Cluster::new("a", &["level 30", "job j cpus 1 directory-on 1"]);
-    for number in 1..=20 {
-        cluster.world.advance(cluster.world.now + Millis::from_secs(60));
-        cluster.script(&["place 1.0 on a"]);
-        let message = Some(format!("{} on a", Ending::LACKS_DIRECTORY));
-        let ending = Ending { message, ..Ending::new(EndReason::NodeLost, cluster.world.now) };
-        let (attempt, worker) = (format!("1.0.{number}").parse().unwrap(), WorkerId(1));
-        cluster.world.apply(Command::EndPart { attempt, worker, epoch: Epoch(1), ending }).unwrap();
+    // The first is how the previous release's workers say it.
+    for (level, says_it) in [(31, true), (32, true), (32, false)] {
+        let level = format!("level {level}");
+        let mut cluster = Cluster::new("a", &[&level, "job j cpus 1 directory-on 1"]);
+        for number in 1..=20 {
+            cluster.world.advance(cluster.world.now + Millis::from_secs(60));
+            cluster.script(&["place 1.0 on a"]);
+            let message = Some(if says_it { Ending::LACKS_DIRECTORY } else { "reworded" }.into());
+            let lost = Ending::new(EndReason::NodeLost, cluster.world.now);
+            let phase = Phase::Ended(Ending { message, lacks_directory: !says_it, ..lost });
+            let attempt = format!("1.0.{number}").parse().unwrap();
+            let report = AttemptReport { attempt, epoch: Epoch(1), phase };
+            for command in commands_for(&cluster.world.state, WorkerId(1), &[report]) {
+                cluster.world.apply(command).unwrap();
+            }
+        }
+        assert_eq!(cluster.run(), "1 ok");
     }
-    assert_eq!(cluster.run(), "1 ok");
 }
 
 #[test]

@@ -32,9 +32,7 @@ pub fn agree(
     };
     let mut poll = MIN_POLL;
     let list = loop {
-        let answer = ask(None)?;
-        let is_kept = answer.is_some();
-        let last = match answer.unwrap_or_default() {
+        let last = match ask(None)? {
             PackageAnswer { list: Some(list), .. } => break list,
             PackageAnswer { must_wait: true, .. } => {
                 sleep(poll);
@@ -58,17 +56,11 @@ pub fn agree(
         };
         let own = PackageList { key: String::new(), lines, is_fallback };
         let fits = own.size() + key.len() <= PackageList::MAX_BYTES;
-        let agreed =
-            if is_kept && fits { ask(Some(own.clone()))?.and_then(|it| it.list) } else { None };
+        let agreed = if fits { ask(Some(own.clone()))?.list } else { None };
         if agreed.is_none() {
-            let cause = if is_kept {
-                "its lists would exceed 256 KiB"
-            } else {
-                "the controllers are not upgraded yet"
-            };
-            notice(&format!(
-                "warning: each attempt of the job resolves its packages by itself, because {cause}"
-            ));
+            notice(
+                "warning: each attempt of the job resolves its packages by itself, because its lists would exceed 256 KiB",
+            );
         }
         break agreed.unwrap_or(own);
     };
