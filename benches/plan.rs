@@ -42,7 +42,7 @@ fn register(state: &mut State, number: u64, cores: u64, gpus: u32) {
         lease: None,
         topology: None,
         leaves_at: None,
-        capabilities: drigs_core::model::Capabilities::NONE,
+        capabilities: drigs_core::model::Capabilities::ALL,
     };
     state.apply(Command::RegisterWorker(registration)).expect("a new worker can register");
 }

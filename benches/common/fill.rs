@@ -212,7 +212,7 @@ fn register(store: &mut Store<'_>) -> anyhow::Result<WorkerId> {
         lease: None,
         topology: None,
         leaves_at: None,
-        capabilities: drigs_core::model::Capabilities::NONE,
+        capabilities: drigs_core::model::Capabilities::ALL,
     })])?;
     let [Event::WorkerRegistered(worker)] = events[..] else {
         bail!("unexpected events after registering a worker: {events:?}");

@@ -20,7 +20,7 @@ pub enum MachineCommand {
     Machine(Internal),
 }
 
-/// The commands that units and agents of earlier versions call, so they must keep working.
+/// The commands that stored units, and the agent of the previous release, call, so they must keep working.
 #[derive(Debug, Subcommand)]
 pub enum Internal {
     /// Execute a service's current program

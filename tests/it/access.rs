@@ -300,7 +300,7 @@ pub fn hello(worker: Uuid, name: &str) -> WorkerMessage {
             lease: None,
             topology: None,
             leaves_at: None,
-            capabilities: drigs_core::model::Capabilities::NONE,
+            capabilities: drigs_core::model::Capabilities::ALL,
         },
         incarnation: Uuid::new_v4(),
         cluster_id: None,

@@ -45,26 +45,23 @@ fn a_requeued_chain_runs_in_order() {
 
 #[test]
 fn state_filters_select_tasks() {
-    // Level 7 has no command that cancels by state.
-    for level in ["7", "8"] {
-        let lab = Lab::start_with(SMALL_LAB, &[("DRIGS_MAX_FEATURE_LEVEL", level)]);
-        submit(&lab, &["--hold"], "true");
-        submit(&lab, &["-d", "afterok:1"], "true");
-        submit(&lab, &["--begin", "now+1h"], "true");
-        submit(&lab, &["-a", "0-9%1"], "[ $DRIGS_TASK_ID = 2 ] && sleep 600; exit $DRIGS_TASK_ID");
-        wait_until("task 4.2 runs", || lab.task(JobId(4), 2).status == TaskState::Running);
-        assert_eq!(listed(&lab, "waiting"), [4, 3, 2, 1]);
-        assert_eq!(listed(&lab, "queued"), [4]);
-        assert_eq!(listed(&lab, "failed"), [4]);
-        assert!(listed(&lab, "completed").is_empty());
+    let lab = Lab::start(SMALL_LAB);
+    submit(&lab, &["--hold"], "true");
+    submit(&lab, &["-d", "afterok:1"], "true");
+    submit(&lab, &["--begin", "now+1h"], "true");
+    submit(&lab, &["-a", "0-9%1"], "[ $DRIGS_TASK_ID = 2 ] && sleep 600; exit $DRIGS_TASK_ID");
+    wait_until("task 4.2 runs", || lab.task(JobId(4), 2).status == TaskState::Running);
+    assert_eq!(listed(&lab, "waiting"), [4, 3, 2, 1]);
+    assert_eq!(listed(&lab, "queued"), [4]);
+    assert_eq!(listed(&lab, "failed"), [4]);
+    assert!(listed(&lab, "completed").is_empty());
 
-        lab.run_ok(&["cancel", "-s", "waiting"]);
-        assert_eq!(listed(&lab, "cancelled"), [4, 3, 2, 1]);
-        let tasks = lab.job(JobId(4)).job.tasks;
-        assert_eq!((tasks.running, tasks.cancelled), (1, 7), "level {level}");
-        assert!(!lab.task(JobId(4), 2).stopping);
-        assert_eq!(lab.task(JobId(4), 9).status, TaskState::Cancelled);
-    }
+    lab.run_ok(&["cancel", "-s", "waiting"]);
+    assert_eq!(listed(&lab, "cancelled"), [4, 3, 2, 1]);
+    let tasks = lab.job(JobId(4)).job.tasks;
+    assert_eq!((tasks.running, tasks.cancelled), (1, 7));
+    assert!(!lab.task(JobId(4), 2).stopping);
+    assert_eq!(lab.task(JobId(4), 9).status, TaskState::Cancelled);
 }
 
 #[test]

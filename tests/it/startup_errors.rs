@@ -77,7 +77,8 @@ fn wrong_flags_are_named() {
         (&["--token", " "], &["--token is empty"]),
         (&["--token", "a", "--token-file", "b"], &["--token and --token-file"]),
         (&["--id", "0"], &["--id 0", "numbered from 1"]),
-        (&["--max-feature-level", "99"], &["--max-feature-level 99 is out of range: 1 to"]),
+        (&["--max-feature-level", "99"], &["--max-feature-level 99 is out of range: 31 to"]),
+        (&["--max-feature-level", "30"], &["--max-feature-level 30 is out of range: 31 to"]),
         (&["--no-such-flag"], &["--no-such-flag"]),
     ];
     for (flags, expected) in cases {
@@ -467,7 +468,7 @@ fn a_worker_with_clock_skew_is_ready_with_a_warning() {
             lease: None,
             topology: None,
             leaves_at: None,
-            capabilities: drigs_core::model::Capabilities::NONE,
+            capabilities: drigs_core::model::Capabilities::ALL,
         },
         incarnation: Uuid::new_v4(),
         cluster_id: None,

@@ -186,22 +186,3 @@ fn sweep_values_reach_the_program_as_text() {
     assert_eq!(lines(&lab.dir.path().join("seen")), expected);
     assert!(run(&lab, "inspect 1").contains("lr=0.10 text=a,'b"));
 }
-
-#[test]
-fn an_older_cluster_refuses_new_settings() {
-    let lab = Lab::start_with(SMALL_LAB, &[("DRIGS_MAX_FEATURE_LEVEL", "9")]);
-    submit(&lab, "--hold", &["true"]);
-    run(&lab, "update 1 --priority 3");
-    run(&lab, "queue set night --weight 2");
-    for line in [
-        "update 1 --time 1h",
-        "requeue 1 --state failed",
-        "queue set night --max-time 1h",
-        "queue delete night",
-        "submit -d singleton -- true",
-        "submit --exclude worker-1 -- true",
-        "submit --sweep a=1 -- true",
-    ] {
-        refuse(&lab, line, "needs feature level 10");
-    }
-}

@@ -237,8 +237,3 @@ class Key(unittest.TestCase):
             self.assertEqual(cluster.json("secret", "list"), [])
             cluster.drigs("secret", "set", "A", input="another")
             assert_job_gets(cluster, "A", "another")
-
-    def test_a_cluster_below_level_9_refuses_and_creates_no_key(self):
-        with Cluster(controllers=1, workers=0, controller_args=["--max-feature-level", 8]) as cluster:
-            self.assertIn("upgrade all controllers", cluster.error("secret", "set", "A", input=VALUE))
-            self.assertEqual(key_files(cluster.controllers[0]), [])

@@ -7,8 +7,8 @@ use serde_json::json;
 
 use crate::job::lookup::{Among, JobArg};
 use crate::{Failure, Session, Table, screen::table::Cell};
-use drigs_client::api::{Consistency, ErrorKind, blob::StorageStatus};
-use drigs_core::model::{BlobKind, Bytes, JobId, Millis, RuleChange, Setting, UserName};
+use drigs_client::api::{Consistency, blob::StorageStatus};
+use drigs_core::model::{BlobKind, Bytes, JobId, Millis, RuleChange, Setting, UserName, counted};
 
 #[derive(Args, Clone, Debug)]
 pub struct StorageArgs {
@@ -177,14 +177,9 @@ async fn confirm_retention(retention: Millis, session: &mut Session<'_>) -> Resu
     if retention >= current {
         return Ok(());
     }
-    let amount = match session.api.preview_retention(Duration::from_millis(retention.0)).await {
-        Ok((0, _)) => String::from("No job's data is that old yet."),
-        Ok((1, size)) => format!("That deletes {} of 1 job now.", Bytes(size)),
-        Ok((jobs, size)) => format!("That deletes {} of {jobs} jobs now.", Bytes(size)),
-        Err(error) if error.kind == ErrorKind::Invalid => String::from(
-            "That deletes all older data now. The controllers are too old to say how much that is.",
-        ),
-        Err(error) => return Err(error.into()),
+    let amount = match session.api.preview_retention(Duration::from_millis(retention.0)).await? {
+        (0, _) => String::from("No job's data is that old yet."),
+        (jobs, size) => format!("That deletes {} of {} now.", Bytes(size), counted(jobs, "job")),
     };
     session.screen.note(format!(
         "The stored files, artifacts, checkpoints and logs of finished jobs will be kept for {retention} instead of {current}. {amount} Workers will also delete the output files of older jobs, which are stored nowhere else."

@@ -95,7 +95,6 @@ impl Console {
         stream: Duplex,
         request: ExecRequest,
     ) -> Result<ExitStatus, Failure> {
-        let needs_ready = request.idle_timeout.is_some();
         stream.send(Frame::Request(request).to_bytes().freeze()).await?;
         let window = Semaphore::new(STDIN_WINDOW);
         let (frames, mut outgoing) = mpsc::channel::<Frame>(BACKLOG);
@@ -114,7 +113,7 @@ impl Console {
             }
         };
         let result = tokio::select! {
-            result = print_output(&stream, &window, needs_ready) => result,
+            result = print_output(&stream, &window) => result,
             failure = forward_input(&mut self.input, &window, &frames) => Err(failure),
             failure = forward_signals(&mut self.signals, self.raw_mode.is_some(), &frames) => Err(failure),
             never = send => never,
@@ -167,11 +166,7 @@ async fn forward_signals(
 
 /// Prints the remote command's output and returns its exit status. Writes on a detached thread, so that a blocked stdout delays
 /// neither input nor signals.
-async fn print_output(
-    stream: &Duplex,
-    window: &Semaphore,
-    needs_ready: bool,
-) -> Result<ExitStatus, Failure> {
+async fn print_output(stream: &Duplex, window: &Semaphore) -> Result<ExitStatus, Failure> {
     let (output, mut queued) = mpsc::channel::<(BorrowedFd<'static>, Bytes)>(BACKLOG);
     let (done, written) = oneshot::channel();
     std::thread::spawn(move || {
@@ -186,15 +181,14 @@ async fn print_output(
             }
         })
     };
-    let received = async { Ok::<_, Failure>(receive(stream, window, needs_ready, output).await) };
+    let received = async { Ok::<_, Failure>(receive(stream, window, output).await) };
     tokio::try_join!(received, written)?.0
 }
 
-/// Handles the worker's frames. With `needs_ready`, the first one must confirm the request's idle timeout.
+/// Handles the worker's frames.
 async fn receive(
     stream: &Duplex,
     window: &Semaphore,
-    mut needs_ready: bool,
     output: mpsc::Sender<(BorrowedFd<'static>, Bytes)>,
 ) -> Result<ExitStatus, Failure> {
     let invalid = |error| Failure::failed(format!("invalid data from the worker: {error}"));
@@ -202,11 +196,6 @@ async fn receive(
     while let Some(bytes) = stream.recv().await? {
         received.extend_from_slice(&bytes);
         while let Some(frame) = Frame::decode(&mut received).map_err(invalid)? {
-            if std::mem::take(&mut needs_ready) && frame != Frame::Ready {
-                return Err(Failure::failed(
-                    "the job's worker is too old for --idle-timeout; upgrade it, or use --time instead",
-                ));
-            }
             match frame {
                 // If the writer has failed, it reports that itself.
                 Frame::Stdout(bytes) => drop(output.send((rustix::stdio::stdout(), bytes)).await),

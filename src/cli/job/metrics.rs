@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use crate::{Cell, Failure, Format, Screen, Session, Table, screen::hours};
 use drigs_client::api::{
-    ErrorKind, TargetRef,
+    TargetRef,
     metrics::{JobUsageFilter, JobUsageReport, MAX_ATTEMPTS, MetricsFilter, MetricsReport},
 };
 use drigs_core::model::{AttemptUsage, JobUsage, MetricsSummary, PhaseTimes, UsageTotal};
@@ -65,7 +65,7 @@ pub fn describe_phases(times: PhaseTimes) -> Option<String> {
     (times != PhaseTimes::default()).then(|| format!("GPU time of finished attempts: {times}"))
 }
 
-/// Fetches the resource usage of each run of a job or task. Returns `None` if the controllers are too old to report it, or if the
+/// Fetches the resource usage of each run of a job or task. Returns `None` if the
 /// output is CSV or a table without headers, which scripts read by column.
 async fn fetch(target: TargetRef, session: &Session<'_>) -> Result<Option<MetricsReport>, Failure> {
     let screen = &session.screen;
@@ -75,10 +75,7 @@ async fn fetch(target: TargetRef, session: &Session<'_>) -> Result<Option<Metric
     let (job, index) = (target.job(), target.index());
     let limit = if index.is_none() && screen.is_table() { ATTEMPTS_OF_JOB } else { MAX_ATTEMPTS };
     let filter = MetricsFilter { job, index, attempt: None, series: false, limit };
-    match session.api.metrics(filter, session.consistency).await {
-        Err(error) if error.kind == ErrorKind::Invalid => Ok(None),
-        result => Ok(Some(result?)),
-    }
+    Ok(Some(session.api.metrics(filter, session.consistency).await?))
 }
 
 fn attempts_table(report: &MetricsReport, screen: &Screen<'_>) -> String {

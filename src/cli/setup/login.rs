@@ -43,9 +43,6 @@ pub fn run(args: &LoginArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let previous = Config::read(&path, false)?;
     let proxy = global.proxy.clone().or(previous.proxy).filter(|url| !url.is_empty());
     let tls = join.tls().map_err(usage_error)?;
-    if let (Some(tls), Some(file)) = (&tls, global.tls_ca.as_deref().filter(|it| it.is_file())) {
-        tls.preload_pinned(file).map_err(usage_error)?;
-    }
     let tunnel = Proxy::parse(proxy.as_deref().unwrap_or_default()).map_err(usage_error)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let addresses = runtime.block_on(verify(&join, Connector::new(tls.clone(), tunnel), global))?;

@@ -10,8 +10,6 @@ use drigs_core::model::AttemptId;
 
 /// Maximum number of nodes that are contacted at the same time.
 const CONCURRENT_NODES: usize = 16;
-/// The exit code with which a worker that cannot send signals answers, because it reads the request as an empty command.
-const EMPTY_COMMAND: u8 = 126;
 
 /// Which processes of a job get a signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,14 +68,10 @@ async fn send_to_node(
         received.extend_from_slice(&bytes);
         if let Ok(Some(Frame::Exit(status))) = Frame::decode(&mut received) {
             stream.finish();
-            let message = match status.code {
-                0 => return Ok(()),
-                EMPTY_COMMAND => {
-                    "the job was started by a worker that is too old to send signals; use `drigs exec` with `kill`"
-                }
-                _ => &status.message,
+            return match status.code {
+                0 => Ok(()),
+                _ => Err(ApiError::new(ErrorKind::Invalid, status.message)),
             };
-            return Err(ApiError::new(ErrorKind::Invalid, message));
         }
     }
     Err(ApiError::new(ErrorKind::Conflict, "the job ended before it confirmed the signal"))

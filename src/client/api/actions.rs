@@ -40,7 +40,7 @@ pub struct ActRequest {
     pub target: TargetRef,
     pub action: JobAction,
     pub by: UserName,
-    /// Idempotency key: the action is applied once per key. Without a key, as from older clients, every repeat is applied.
+    /// Idempotency key: the action is applied once per key. Without a key, every repeat is applied.
     pub key: Option<IdempotencyKey>,
 }
 

@@ -51,7 +51,8 @@ pub struct ExecRequest {
     /// Runs an SSH server for one connection on stdin and stdout. `command` is then unused.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ssh: bool,
-    /// With `attach`, ends the shell once it has been idle for this long. The worker confirms that with [`Frame::Ready`].
+    /// With `attach`, ends the shell once it has been idle for this long. The worker confirms that with [`Frame::Ready`], which
+    /// clients of 0.7.0 wait for.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle_timeout: Option<Millis>,
 }

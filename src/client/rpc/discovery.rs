@@ -6,7 +6,7 @@ use futures::future::select_ok;
 use tokio::{net::TcpStream, time::sleep};
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
-use tonic::{Code, Request, Response, Status, service::Routes};
+use tonic::{Request, Response, Status, service::Routes};
 
 use crate::api::{Answer, ApiError, ErrorKind, services::without_port};
 use crate::rpc::{
@@ -100,7 +100,7 @@ pub async fn connect_http(connector: &Connector, address: &str) -> io::Result<Ht
 /// Returns the client's identity from the first controller that answers. `dialer` must have an address.
 ///
 /// # Errors
-/// Every controller is unreachable, too old, or rejects the token.
+/// Every controller is unreachable, or rejects the token.
 pub async fn identity(dialer: &Dialer) -> Result<Identity, ApiError> {
     let calls = dialer.addresses().into_iter().zip(0..).map(|(address, turn)| {
         Box::pin(async move {
@@ -119,16 +119,8 @@ async fn listen_addresses(dialer: &Dialer, address: &str) -> Result<ListenAddres
 
 async fn identity_at(dialer: &Dialer, address: &str) -> Result<Identity, ApiError> {
     let mut stub = DiscoveryClient::new(dialer.channel(address)?);
-    let call = async {
-        match stub.get_identity(dialer.request(Nothing {})).await {
-            Err(status) if status.code() == Code::Unimplemented => Ok(None),
-            result => result.map(Some),
-        }
-    };
-    let Some(reply) = with_timeout(dialer.timeout(), address, call).await? else {
-        let message = format!("controller {address} is too old to report who you are; upgrade it");
-        return Err(ApiError::new(ErrorKind::Conflict, message));
-    };
+    let call = stub.get_identity(dialer.request(Nothing {}));
+    let reply = with_timeout(dialer.timeout(), address, call).await?;
     let CallerIdentity { user, role, credential } = reply.into_inner();
     let role = Role::from_name(&role).ok_or_else(|| {
         ApiError::new(ErrorKind::Conflict, format!("unknown role `{role}`; upgrade this client"))

@@ -20,8 +20,7 @@ use rustls::{
 #[derive(Debug)]
 pub(super) struct PinnedCa {
     fingerprints: Vec<String>,
-    /// The CA certificates received so far that match a trusted fingerprint. They are kept to verify older controllers, which do
-    /// not send their CA certificate.
+    /// The CA certificates received so far that match a trusted fingerprint. A login saves them.
     received: Mutex<Vec<CertificateDer<'static>>>,
     provider: Arc<CryptoProvider>,
 }
@@ -32,9 +31,7 @@ enum PinError {
         "the server's CA does not match the fingerprint in the join string, so no token was sent; check the address, or ask for a new join string"
     )]
     Mismatch,
-    #[error(
-        "the server did not send its CA certificate: upgrade the controllers, or pass --tls-ca"
-    )]
+    #[error("the server did not send its CA certificate; check the address")]
     NotSent,
 }
 

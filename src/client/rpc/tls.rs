@@ -139,16 +139,6 @@ impl Tls {
         Ok(Tls(Source::Pinned(verifier, Configs { client, server: None }), None))
     }
 
-    /// Loads the CA certificate from `file` for a client that otherwise knows only the CA's fingerprint. Such a client normally
-    /// receives the certificate in the TLS handshake, but older controllers do not send it. Certificates in the file that match no
-    /// trusted fingerprint are ignored.
-    pub fn preload_pinned(&self, file: &Path) -> anyhow::Result<()> {
-        if let Source::Pinned(verifier, _) = &self.0 {
-            verifier.learn(&certificates(file)?);
-        }
-        Ok(())
-    }
-
     /// Returns the trusted CA certificates. A client that was given only the CA's fingerprint has none until its first connection.
     pub fn ca_certificates(&self) -> anyhow::Result<Vec<CertificateDer<'static>>> {
         match &self.0 {

@@ -121,8 +121,7 @@ impl Notifications {
 
 /// Checks that the cluster can send the notifications that a new job requests.
 ///
-/// If it cannot, but the job marks them as optional, returns a warning for the submitter. If the cause is that the controllers are
-/// too old to support notifications, also removes them from the job spec.
+/// If it cannot, but the job marks them as optional, returns a warning for the submitter.
 ///
 /// # Errors
 /// The notifications are required, and the cluster cannot send them.

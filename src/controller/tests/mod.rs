@@ -121,7 +121,7 @@ impl TestNode {
             lease: None,
             topology: None,
             leaves_at: None,
-            capabilities: Capabilities::NONE,
+            capabilities: Capabilities::ALL,
         };
         self.run(Command::RegisterWorker(registration)).await;
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    model::{BlobKind, Job, JobId, Millis, QueueName, TaskStatus, Timestamp, UserName, WaitReason},
+    model::{Job, JobId, Millis, QueueName, TaskStatus, Timestamp, UserName, WaitReason},
     scheduler::{
         View,
         avoidance::{depends_on_room, may_avoid, paused_workers},
@@ -155,9 +155,7 @@ impl Subqueues {
         if let Some(job) = job.filter(|_| wait_state.is_some()) {
             let paused = paused_workers(state, id, job, now);
             self.expiries.extend(paused.iter().map(|(_, end, _)| (id, *end)).min());
-            // A worker that is too old for the job's checkpoint may join at any time.
-            let restores = state.blobs_of(id, Some(BlobKind::Checkpoint)).nth(1).is_some();
-            let depends_on_workers = may_avoid(job) || !paused.is_empty() || restores;
+            let depends_on_workers = may_avoid(job) || !paused.is_empty();
             self.refused.extend(depends_on_workers.then_some(id));
             self.refused_widely.extend(depends_on_room(job).then_some(id));
         }

@@ -14,7 +14,7 @@ mod upgrade;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};

@@ -162,7 +162,7 @@ impl Accounts {
             (Some(name), _) => name.to_owned(),
             (None, Some(user)) => user.to_string(),
             (None, None) => {
-                let reason = "the controllers are too old to tell this worker which user submitted the job; upgrade them";
+                let reason = "the assignment does not say which user submitted the job";
                 return Err(Refusal::NotNow(reason.to_owned()));
             }
         };

@@ -60,7 +60,7 @@ pub async fn run(args: HttpPortArgs, session: &mut Session<'_>) -> Result<(), Fa
 fn check(view: &MachineView) -> Result<(), Failure> {
     let cause = match view.report.health.as_ref().and_then(|it| it.http_port) {
         _ if !view.online => "is offline; start it",
-        None => "runs a program that is too old; run `drigs cluster upgrade`",
+        None => "has not reported yet; try again",
         Some(_) => return Ok(()),
     };
     let name = &view.report.name;

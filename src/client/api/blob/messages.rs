@@ -223,8 +223,7 @@ pub fn no_such_chunk(hash: BlobHash) -> ApiError {
 }
 
 pub fn unsupported() -> ApiError {
-    let message = "storing job data needs feature level 9: upgrade all controllers";
-    ApiError::new(ErrorKind::Conflict, message).with_reason(ErrorReason::UpgradeNeeded)
+    ApiError::new(ErrorKind::Conflict, "this server stores no job data")
 }
 
 pub fn unexpected_response() -> ApiError {

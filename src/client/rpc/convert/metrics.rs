@@ -113,18 +113,11 @@ mod tests {
     }
 
     #[test]
-    fn only_a_queue_with_an_idle_rule_needs_a_newer_controller() {
+    fn a_queue_keeps_its_idle_rule() {
         let idle_gpus = IdleGpuRule { warning: None, timeout: Some(Millis(5000)) };
-        for (queue, is_plain) in
-            [(Queue::default(), true), (Queue { idle_gpus, ..Queue::default() }, false)]
-        {
+        for queue in [Queue::default(), Queue { idle_gpus, ..Queue::default() }] {
             let change = (String::from("night"), queue);
             let sent: proto::PutQueueRequest = change.to_proto();
-            let needed = crate::rpc::level::Requirement::of(
-                crate::api::Method::PutQueue,
-                &sent.encode_to_vec(),
-            );
-            assert_eq!(needed.is_none(), is_plain);
             assert_eq!(<(String, Queue)>::from_proto(sent, "change").unwrap(), change);
         }
     }

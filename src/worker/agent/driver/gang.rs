@@ -237,15 +237,12 @@ pub fn obstacle(assignment: &Assignment, gang: Option<&Gang>) -> Option<Ending> 
     let spec = &assignment.spec;
     match gang {
         _ if spec.backend != Backend::Distributed => None,
-        // Older controllers accept this combination.
+        // Jobs that an earlier release has stored can have this combination.
         _ if spec.container.is_some() && spec.launcher() == Launcher::Drigs => end(
             EndReason::StartFailed,
             "a distributed job's ranks in containers need the launcher `torchrun`".into(),
         ),
-        None => end(
-            EndReason::NodeLost,
-            "the controllers are too old to send a rendezvous address; upgrade them".into(),
-        ),
+        None => end(EndReason::NodeLost, "the assignment has no rendezvous address".into()),
         Some(gang) if gang.is_master_unreachable() => end(
             EndReason::StartFailed,
             format!(

@@ -193,14 +193,10 @@ impl Upload {
                 spawn_blocking(move || output_files::has_any(&dir)).await.unwrap_or(false);
         }
         let Some(service) = service else { return };
-        match service.store(self.client.attempt).await {
-            Ok(()) => {}
-            // An older cluster cannot store them.
-            Err(blob::Error::Store(error))
-                if error.kind == drigs_client::api::ErrorKind::Invalid => {}
-            Err(error) => outcome.append_message(&format!(
+        if let Err(error) = service.store(self.client.attempt).await {
+            outcome.append_message(&format!(
                 "the output files are only on an ephemeral worker, which cannot store them: {error}"
-            )),
+            ));
         }
     }
 

@@ -40,7 +40,7 @@ pub fn place_attempt(world: &mut World) -> anyhow::Result<()> {
         lease: None,
         topology: None,
         leaves_at: None,
-        capabilities: Capabilities::NONE,
+        capabilities: Capabilities::ALL,
     };
     let slices = vec![Slice {
         worker: WorkerId(1),
