@@ -10,6 +10,7 @@ use std::{
 use futures::{FutureExt as _, StreamExt as _, future, stream};
 
 use crate::{Format, Screen, Session};
+use drigs_client::api::metrics::{MetricsFilter, MetricsReport};
 use drigs_client::api::{
     ActRequest, Acted, Answer, Api, ApiError, BackupStream, ClusterView, Consistency, EndingView,
     ErrorKind, EventCursor, EventFilter, EventPage, EventView, GpuView, JobDetail, JobFilter,
@@ -487,6 +488,10 @@ impl Api for Fake {
 
     fn put_queue(&self, name: String, queue: Queue) -> Answer<()> {
         self.answer(format!("queue {name} {queue:?}"), ())
+    }
+
+    fn metrics(&self, _: MetricsFilter, _: Consistency) -> Answer<MetricsReport> {
+        self.answer(String::from("metrics"), MetricsReport::default())
     }
 
     fn rules(&self, _: Consistency) -> Answer<Rules> {

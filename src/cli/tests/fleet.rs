@@ -172,6 +172,8 @@ fn cluster_policy_and_queue_commands() {
             Running      0 tasks, 0 starting, 0 recovering
             Finished     0 completed, 0 failed, 0 cancelled
             Submitted    16 jobs so far
+            Protection   off, so one job can take all of a machine's memory, processes or disk
+                         to turn it on: drigs settings set --protection true
         "#]],
     );
     check(
@@ -410,7 +412,7 @@ fn backup_restore_and_recover() {
         "#]],
     );
     check_calls(
-        "cluster backup -",
+        "cluster backup --state-only -",
         expect![[r#"
             a backup! backup complete; verify the saved file with `drigs cluster inspect-backup FILE`
             ? backup

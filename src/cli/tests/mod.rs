@@ -273,101 +273,114 @@ fn inspect_and_explain() {
     check(
         "inspect 14 -o yaml",
         expect![[r#"
-        completed_at: null
-        cpus: 1
-        ended: null
-        gpus: 1
-        gpus_per_node: 1
-        held_by: null
-        is_array: true
-        job_id: 14
-        memory: 0
-        name: sweep
-        nodes: 1
-        priority: 0
-        queue: default
-        reason: null
-        spec:
-          array:
-            indices: 0-99
-            max_running: 4
-          backend: native
-          begin: null
-          checkpoint: null
-          command:
-          - python
-          - train.py
-          - --name
-          - a b
-          container: null
-          dependencies: []
-          distribution: null
-          env:
-            HF_HOME: /data
-          held: false
-          labels: {}
-          layout: single
-          lost_after: null
-          name: job
-          priority: 0
-          queue: default
-          request:
+            completed_at: null
             cpus: 1
-            gpus:
-              count: 1
-              memory: null
-              min_compute_capability: null
-              model: null
-              sharing: false
-              topology_aware: false
+            ended: null
+            gpus: 1
+            gpus_per_node: 1
+            held_by: null
+            is_array: true
+            job_id: 14
             memory: 0
-          retry:
-            max: 0
-            "on": []
-          stop:
-            grace: 30s
-            signal: 15
-          time_limit: null
-          working_dir: null
-        started_at: "2026-01-31T10:58:59.000Z"
-        status: RUNNING
-        submitted_at: "2026-01-31T10:00:00.000Z"
-        task_list:
-        - attempt: 1
-          ended: null
-          ended_at: null
-          failures: 0
-          gpus:
-          - GPU-0000-0
-          - GPU-9b1f2c3d-77aa
-          index: 3
-          placed_at: "2026-01-31T11:58:58.000Z"
-          started_at: "2026-01-31T11:58:59.000Z"
-          status: RUNNING
-          stopping: false
-          task_id: "14.3"
-          worker_names:
-          - gpu-box-1
-        tasks:
-          cancelled: 0
-          completed: 2
-          failed: 1
-          pending: 0
-          queued: 93
-          recovering: 0
-          running: 4
-          scheduled: 0
-        time_limit_ms: null
-        user: ada
-        waits_for:
-        - 3
-        workers:
-        - gpu-box-1
-        - gpu-box-2
-        - gpu-box-3
-        - gpu-box-4
-        - gpu-box-5
-    "#]],
+            metrics:
+              attempts: []
+              more: 0
+              total:
+                attempts: 0
+                cpu_hours: 0.0
+                cpu_seconds: null
+                gpu_hours_asked: 0.0
+                gpu_hours_measured: 0.0
+                gpu_hours_used: 0.0
+                gpu_utilization_percent: null
+                peak_memory_bytes: null
+                peak_vram_bytes: null
+            name: sweep
+            nodes: 1
+            priority: 0
+            queue: default
+            reason: null
+            spec:
+              array:
+                indices: 0-99
+                max_running: 4
+              backend: native
+              begin: null
+              checkpoint: null
+              command:
+              - python
+              - train.py
+              - --name
+              - a b
+              container: null
+              dependencies: []
+              distribution: null
+              env:
+                HF_HOME: /data
+              held: false
+              labels: {}
+              layout: single
+              lost_after: null
+              name: job
+              priority: 0
+              queue: default
+              request:
+                cpus: 1
+                gpus:
+                  count: 1
+                  memory: null
+                  min_compute_capability: null
+                  model: null
+                  sharing: false
+                  topology_aware: false
+                memory: 0
+              retry:
+                max: 0
+                "on": []
+              stop:
+                grace: 30s
+                signal: 15
+              time_limit: null
+              working_dir: null
+            started_at: "2026-01-31T10:58:59.000Z"
+            status: RUNNING
+            submitted_at: "2026-01-31T10:00:00.000Z"
+            task_list:
+            - attempt: 1
+              ended: null
+              ended_at: null
+              failures: 0
+              gpus:
+              - GPU-0000-0
+              - GPU-9b1f2c3d-77aa
+              index: 3
+              placed_at: "2026-01-31T11:58:58.000Z"
+              started_at: "2026-01-31T11:58:59.000Z"
+              status: RUNNING
+              stopping: false
+              task_id: "14.3"
+              worker_names:
+              - gpu-box-1
+            tasks:
+              cancelled: 0
+              completed: 2
+              failed: 1
+              pending: 0
+              queued: 93
+              recovering: 0
+              running: 4
+              scheduled: 0
+            time_limit_ms: null
+            user: ada
+            waits_for:
+            - 3
+            workers:
+            - gpu-box-1
+            - gpu-box-2
+            - gpu-box-3
+            - gpu-box-4
+            - gpu-box-5
+        "#]],
     );
     check(
         "explain 15",

@@ -67,7 +67,9 @@ impl TestNode {
         let secrets = Secrets::new(replica.clone(), None, Default::default());
         let local =
             LocalApi::new(replica, sessions, Arc::default(), audit, Storage::default(), secrets);
-        TestNode { local, terms: sender, _dir: dir }
+        let node = TestNode { local, terms: sender, _dir: dir };
+        node.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
+        node
     }
 
     /// Starts the leader loop, and waits for its first term.
@@ -212,7 +214,6 @@ async fn records_have_start_estimates_on_request() {
 #[tokio::test]
 async fn extreme_jobs_are_stored_and_shown() {
     let node = TestNode::start().await;
-    node.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
     node.register_worker().await;
     let submit = |(key, spec): (usize, JobSpec)| {
         let key = IdempotencyKey::new(key.to_string());
@@ -249,7 +250,6 @@ async fn responses_carry_their_log_position() {
     };
     let too_early = node.local.submit(request("one")).await.unwrap_err();
     assert_eq!(too_early.message, "the cluster is still starting");
-    node.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
     let first = node.local.submit(request("one")).await.unwrap();
     let (id, entered) = (first.job_id.unwrap(), first.at.unwrap());
     assert_eq!(entered.node, 1);
@@ -324,7 +324,6 @@ async fn missing_output_gives_a_specific_error() {
 #[tokio::test]
 async fn logs_of_a_requeued_task_name_the_unreachable_worker() {
     let node = TestNode::start().await;
-    node.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
     node.submit("one").await;
     let ending = Ending::new(EndReason::Exit, node.local.replica.clock.now());
     node.end_task(JobId(1), Ending { exit_code: Some(3), blameless: true, ..ending }).await;
@@ -356,7 +355,6 @@ async fn logs_show_the_start_error() {
 #[tokio::test]
 async fn a_failed_job_is_explained_by_its_last_lines() {
     let node = TestNode::start().await;
-    node.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
     for name in ["talks", "is silent", "is forgotten"] {
         node.submit(name).await;
     }
@@ -462,7 +460,6 @@ async fn pages_merge_in_memory_and_retired_jobs() {
 #[tokio::test]
 async fn records_list_every_task_once_from_memory_and_the_archive() {
     let node = TestNode::start().await;
-    node.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
     node.submit("archived").await;
     node.run_task(JobId(1)).await;
     // The arrays have the numbers 2 to 6 and 7 to 11.
@@ -581,7 +578,6 @@ async fn reading_leases_does_not_deadlock() {
 #[tokio::test]
 async fn a_requeued_job_shows_its_latest_start_time() {
     let node = TestNode::start().await;
-    node.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
     node.submit("one").await;
     let failed = Ending { exit_code: Some(3), ..Ending::new(EndReason::Exit, Timestamp(0)) };
     node.end_task(JobId(1), failed.clone()).await;
@@ -660,7 +656,7 @@ async fn a_cursor_from_another_history_gets_a_gap_event() {
     let filter = EventFilter { after: Some(after), limit: 10, ..EventFilter::default() };
     let page = node.local.events(filter.clone(), Consistency::Linearizable).await.unwrap();
     let seen = page.events.iter().map(|event| &*event.event).collect::<Vec<_>>();
-    assert_eq!(seen, ["GAP", "LEADER", "SUBMITTED"]);
+    assert_eq!(seen, ["GAP", "LEADER", "UPGRADED", "SUBMITTED"]);
     let filter = EventFilter { after: Some(page.next), ..filter };
     let page = node.local.events(filter, Consistency::Linearizable).await.unwrap();
     assert_eq!(page.events, [], "the gap must be reported only once");

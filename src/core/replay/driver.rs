@@ -386,7 +386,8 @@ fn registration((number, machine): (u128, &Machine)) -> RegisterWorker {
         lease: None,
         topology: None,
         leaves_at: None,
-        capabilities: Capabilities::ALL,
+        // A replayed worker reports no stages, so its attempts must not be coordinated.
+        capabilities: Capabilities::NONE,
     }
 }
 

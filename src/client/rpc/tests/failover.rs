@@ -48,7 +48,7 @@ async fn the_error_lists_unreachable_addresses() {
                 "no controller reachable: tried {one} (connection refused), {two} (connection refused); \
                  start a controller or check DRIGS_CONTROLLERS"
             )
-        )
+        ).with_reason(crate::api::ErrorReason::NoConnection)
     );
 }
 
@@ -75,7 +75,8 @@ async fn the_error_reports_a_missing_leader() {
                 "no controller could answer: tried {} (no leader), {dead} (connection refused)",
                 server.address
             )
-        ))
+        )
+        .with_reason(crate::api::ErrorReason::NoService))
     );
 }
 
@@ -250,18 +251,6 @@ async fn job_actions_are_retried_with_the_same_key() {
     let (lost, done) = (silent.keys.lock().unwrap().clone(), good.keys.lock().unwrap().clone());
     assert!(lost[0].is_some() && lost[0] == done[0], "{lost:?} {done:?}");
     assert_ne!(done[0], done[1], "a new action needs a new key");
-}
-
-#[tokio::test]
-async fn job_actions_are_not_retried_without_key_support() {
-    let old = Arc::new(Fake { rejects_keys: true, ..Fake::default() });
-    let other = Arc::new(Fake::default());
-    let (one, two) = (run(old.clone()).await, run(other.clone()).await);
-    let api = client_within(&[&one.address, &two.address], Duration::from_secs(3));
-    let error = requeue(&api).await.unwrap_err();
-    assert!(error.message.ends_with("may or may not have been applied"), "{error}");
-    assert_eq!(old.keys.lock().unwrap().iter().filter(|key| key.is_none()).count(), 1);
-    assert_eq!(other.requests(), [""; 0], "the action must not be sent to a second controller");
 }
 
 async fn requeue(api: &Client) -> Result<Acted, ApiError> {

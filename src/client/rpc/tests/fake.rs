@@ -46,8 +46,6 @@ pub struct Fake {
     pub requests: Mutex<Vec<String>>,
     /// The idempotency keys of the job actions received.
     pub keys: Mutex<Vec<Option<IdempotencyKey>>>,
-    /// Reject job actions with a key, like an older controller, and hang on those without one.
-    pub rejects_keys: bool,
     pub members: Vec<String>,
 }
 
@@ -104,15 +102,7 @@ impl Api for Fake {
     }
 
     fn act_once(&self, ActRequest { target, action, by, key }: ActRequest) -> Answer<Acted> {
-        self.keys.lock().unwrap().push(key.clone());
-        match (self.rejects_keys, key) {
-            (true, None) => return std::future::pending().boxed(),
-            (true, Some(_)) => {
-                let error = ApiError::new(ErrorKind::Invalid, "field `target` is missing");
-                return std::future::ready(Err(error)).boxed();
-            }
-            (false, _) => {}
-        }
+        self.keys.lock().unwrap().push(key);
         self.answer(format!("{target:?} {action:?} {by:?}"), samples::acted())
     }
 

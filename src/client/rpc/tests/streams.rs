@@ -83,7 +83,8 @@ async fn a_permanent_log_failure_is_reported() {
     let chunks: Vec<_> = api.logs(samples::log_request()).await.unwrap().collect().await;
     let message =
         format!("no controller could answer: tried {} (the leader changed)", server.address);
-    assert_eq!(chunks, [Err(ApiError::new(ErrorKind::Unavailable, message))]);
+    let error = ApiError::new(ErrorKind::Unavailable, message);
+    assert_eq!(chunks, [Err(error.with_reason(crate::api::ErrorReason::NoService))]);
     assert!(fake.requests().len() < 50, "the client must back off between retries");
 }
 

@@ -49,15 +49,10 @@ fn a_sweep_is_an_array_whose_values_stay_as_typed() {
 }
 
 #[test]
-fn sweep_values_in_paths_are_checked_and_need_an_upgraded_worker() {
+fn sweep_values_in_paths_are_checked() {
     let spec = |line: &str| flags(line).and_then(finish);
-    let needs_upgrade = |line| {
-        let spec = spec(line).unwrap();
-        spec.placement_capabilities() != spec.required_capabilities()
-    };
-    assert!(needs_upgrade("--sweep a=1,/b --artifacts runs/{a}"));
-    assert!(needs_upgrade("--sweep a=1,.. --checkpoint-dir /runs/{a}"));
-    assert!(!needs_upgrade("--sweep a=1,2 --artifacts runs/{b}"));
+    spec("--sweep a=1,/b --artifacts runs/{a}").unwrap();
+    spec("--sweep a=1,.. --checkpoint-dir /runs/{a}").unwrap();
     for (line, problem) in [
         (String::from("--sweep a=1,x/.. --artifacts runs/{a}"), "must stay inside"),
         (String::from("--sweep a=1,/x --checkpoint-sync --checkpoint-dir {a}"), "must stay inside"),

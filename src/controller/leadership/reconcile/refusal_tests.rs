@@ -316,14 +316,6 @@ fn release_update_and_requeue_try_a_repaired_worker_again() {
 }
 
 #[test]
-fn earlier_feature_levels_fail_at_the_first_refusal() {
-    let (world, planner) = (World::default(), Planner::default());
-    let mut cluster = Cluster { world, planner, refused: BTreeMap::new() };
-    cluster.script(&["level 12", "worker bad1", "worker good", "job j", "place 1.0 on bad1"]);
-    assert_eq!(cluster.run(), "1 failed, START_FAILED: no program");
-}
-
-#[test]
 fn a_job_runs_on_the_suitable_workers_that_lack_the_least() {
     for (options, lacks, expected) in [
         ("array 0-9", &["de", "", "d"][..], "b"),
@@ -383,7 +375,6 @@ fn a_job_keeps_its_first_warning_until_it_is_requeued() {
         }
         cluster.job().warning.as_deref().cloned()
     };
-    assert_eq!(warn(&mut cluster, 1, "no venv"), None, "level 13 stores no warning");
     cluster.script(&["level 14"]);
     assert_eq!(warn(&mut cluster, 2, "no venv"), None, "the attempt is not on this worker");
     let expected = Some(String::from("attempt 1.0.1 on a: no venv"));

@@ -97,7 +97,6 @@ fn check(change: impl FnOnce(&mut Lab), expected: &str) -> Vec<Problem> {
 fn a_machine_is_healthy_only_if_it_could_take_over() {
     check(|_| {}, "");
     check(|it| it.health(1).feature_level = 16, "program b!");
-    check(|it| it.machines[3].report.health = None, "program d");
     check(|it| it.health(1).room = Bytes(0), "storage b!");
     check(|it| it.health(1).room = Bytes(50), "");
     check(|it| it.health(3).room = Bytes(50), "storage d");

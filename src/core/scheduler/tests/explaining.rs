@@ -477,11 +477,11 @@ fn job_waits_for_a_worker_that_supports_its_features() {
             1.0 -> old
             1 wait: INFEASIBLE
             2: QUEUED INFEASIBLE
-              no worker can run this job: the matching workers need a DRIGS upgrade to support exec and ports, file transfers
+              no worker can run this job: the matching workers need a DRIGS upgrade
             worker new drains
             2: QUEUED NO_WORKERS
               1 worker (new): drained (repair)
-              2 workers (old, idle): needs a DRIGS upgrade to support exec and ports, file transfers
+              2 workers (old, idle): needs a DRIGS upgrade
             upgrade idle: nothing
             2.0 -> idle
         "#]],

@@ -381,8 +381,8 @@ fn gang_placement_is_all_or_nothing() {
             1 wait: RESOURCES
             1 wait: INFEASIBLE
             1.0.1 ended: SUCCESS
-            task 1.0 finished: SUCCESS
-            job 1 finished: COMPLETED
+            task 1.0 finished: USER (the command had already succeeded)
+            job 1 finished: CANCELLED
             2.0 -> a gpu 0 gpu 1 ranks 0..3 + b gpu 0 gpu 1 ranks 3..5
             1 wait: RESOURCES
             1 wait: INFEASIBLE

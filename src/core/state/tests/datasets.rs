@@ -3,7 +3,7 @@
 use super::remote::{accept, reject};
 use crate::model::{Capabilities, Epoch, Job, JobId, Millis, Timestamp, WorkerId};
 use crate::state::Command;
-use crate::state::testing::{World, parse_command};
+use crate::state::testing::World;
 
 fn cluster() -> World {
     let mut world = World::default();
@@ -145,12 +145,5 @@ fn results_are_kept_from_their_level_on_and_up_to_their_limit() {
         let attempt = world.state.live_attempt("1.0.1".parse().unwrap()).unwrap();
         let results = attempt.parts[0].ending().unwrap().results.as_ref();
         assert_eq!(results.map(|it| &it.values["loss"]), is_kept.then_some(&value), "{level}");
-    }
-}
-
-#[test]
-fn datasets_and_projects_need_their_feature_level() {
-    for line in ["dataset create ann d k command a", "job j cuda 12", "job j dataset d data-on 1"] {
-        assert_eq!(parse_command(line, &World::default().state).level(), 15, "{line}");
     }
 }

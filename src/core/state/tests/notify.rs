@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use crate::level::SHARED_CLUSTER_LEVEL;
 use crate::model::{
     DeliveryResults, Destination, DestinationSettings, EncryptedUrl, JobId, LabChange, LabProgram,
     Lineage, MachineRecord, Millis, NotificationEvent, Notify, NotifyChange, NotifyEvent, Problem,
@@ -269,13 +268,6 @@ fn destinations_are_limited_and_need_the_current_key() {
     assert_eq!(put(&mut world, "more", webhook()), Err(Rejection::TooManyDestinations(64)));
     run(&mut world, "secret key j k");
     assert_eq!(put(&mut world, "chat", webhook()), Err(Rejection::StaleSecretKey));
-}
-
-#[test]
-fn notifications_need_the_shared_cluster_level() {
-    for line in ["job j notify end", "job j files x 1M notify end"] {
-        assert_eq!(parse_command(line, &World::default().state).level(), SHARED_CLUSTER_LEVEL);
-    }
 }
 
 #[test]

@@ -56,9 +56,6 @@ fn a_new_half_life_applies_from_the_change_on() {
 fn earlier_feature_levels_have_no_fair_share() {
     let world = after_one_job(SHARED_CLUSTER_LEVEL - 1);
     assert_eq!(gpu_hours(&world), "");
-    for line in ["policy fair-share", "policy drf half-life 1d"] {
-        assert_eq!(parse_command(line, &world.state).level(), SHARED_CLUSTER_LEVEL);
-    }
 }
 
 #[test]

@@ -357,7 +357,7 @@ fn singleton_dependencies_follow_a_new_name() {
 }
 
 #[test]
-fn a_name_and_a_comment_can_be_changed_from_level_14() {
+fn a_name_and_a_comment_can_be_changed() {
     let mut spec = JobSpec { name: "old".into(), ..JobSpec::default() };
     spec.env.insert("SLURM_JOB_NAME".into(), "old".into());
     let update = |name: &str, comment: &str| JobUpdate {
@@ -369,7 +369,4 @@ fn a_name_and_a_comment_can_be_changed_from_level_14() {
     let comment = &new.batch().annotations["comment"];
     assert_eq!([&new.name, &new.env["SLURM_JOB_NAME"], comment], ["new", "new", "text"]);
     assert_eq!(update("old", "").apply_to(&new).unwrap(), spec);
-    let update = Box::new(update("new", ""));
-    let command = crate::state::Command::UpdateJob { job: JobId(1), update, by: "ann".into() };
-    assert_eq!(command.level(), 14);
 }
