@@ -124,8 +124,6 @@ pub const PROJECTS_LEVEL: u32 = 15;
 pub const LAB_LEVEL: u32 = 17;
 /// First feature level with the rules for users who share a cluster that [`FEATURE_LEVEL`] lists.
 pub const PROTECTION_LEVEL: u32 = 18;
-/// First feature level with the settings of environments and uploads that [`FEATURE_LEVEL`] lists.
-pub const ENVIRONMENTS_LEVEL: u32 = 19;
 /// First feature level with the rules for GPUs and failing workers that [`FEATURE_LEVEL`] lists.
 pub const USABLE_GPUS_LEVEL: u32 = 20;
 /// First feature level at which other jobs may use the GPUs that are reserved for a waiting job.

@@ -444,13 +444,10 @@ pub fn move_worker_onto_tmpfs(lab: &mut Lab, name: &str) -> Option<Mount> {
     Some(mount)
 }
 
-#[test]
-fn a_worker_with_clock_skew_is_ready_with_a_warning() {
-    let lab = Lab::start(&["--workers", "1"]);
-    let address = lab.controllers.clone();
-    let token = lab.token.clone();
+/// Returns the first message of a worker whose clock is an hour behind.
+fn late_hello() -> Hello {
     let hour = 3_600_000;
-    let hello = Hello {
+    Hello {
         reserved_memory: Default::default(),
         is_pinned: false,
         registration: RegisterWorker {
@@ -474,7 +471,28 @@ fn a_worker_with_clock_skew_is_ready_with_a_warning() {
         cluster_id: None,
         owed: Vec::new(),
         clock: jiff::Timestamp::now().as_millisecond() as u64 - hour,
-    };
+    }
+}
+
+#[test]
+fn a_worker_below_the_floor_is_refused() {
+    use drigs_core::model::Capabilities;
+    let (lab, mut hello) = (Lab::start(&["--workers", "1"]), late_hello());
+    hello.registration.capabilities = Capabilities::ALL.without(Capabilities::RESULT_LOGS);
+    let answer = lab.wait(async {
+        let mut session = open_session(&lab.controllers, &lab.token).await.unwrap();
+        session.outbound.send(WorkerMessage::Hello(Box::new(hello))).await.unwrap();
+        session.inbound.next().await.unwrap().unwrap()
+    });
+    let ControllerMessage::Refused { reason, retry: false } = answer else { panic!("{answer:?}") };
+    assert!(reason.contains("need 0.7.0 or later: install their release"), "{reason}");
+    assert!(!lab.run_ok(&["workers"]).contains("late"));
+}
+
+#[test]
+fn a_worker_with_clock_skew_is_ready_with_a_warning() {
+    let lab = Lab::start(&["--workers", "1"]);
+    let (address, token, hello) = (lab.controllers.clone(), lab.token.clone(), late_hello());
     let session = lab.wait(async {
         let mut session = open_session(&address, &token).await.unwrap();
         session.outbound.send(WorkerMessage::Hello(Box::new(hello))).await.unwrap();

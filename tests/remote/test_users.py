@@ -32,12 +32,12 @@ class Users(ClusterTest):
         self.assertIn("drigs token delete cy-", cluster.drigs("user", "create", "cy", "--role", "viewer").stderr)
         self.assertRegex(cluster.drigs("user", "list").stdout, r"\ncy +user +2 +never")
         for user, args, expected in [
-            (ada, ["remove", "ada", "--yes"], "cannot remove yourself"),
-            (ada, ["remove", "c", "--yes"], "no user `c`"),
-            (ada, ["remove", "", "--yes"], "is empty"),
-            (ada, ["add", "x", "--role", "worker"], "viewer, user or admin"),
-            (cy, ["add", "x"], "role admin is required"),
-            (cy, ["remove", "ada", "--yes"], "role admin is required"),
+            (ada, ["delete", "ada", "--yes"], "cannot remove yourself"),
+            (ada, ["delete", "c", "--yes"], "no user `c`"),
+            (ada, ["delete", "", "--yes"], "is empty"),
+            (ada, ["create", "x", "--role", "worker"], "viewer, user or admin"),
+            (cy, ["create", "x"], "role admin is required"),
+            (cy, ["delete", "ada", "--yes"], "role admin is required"),
         ]:
             self.assertIn(expected, user.error("user", *args))
 

@@ -51,6 +51,12 @@ impl TestNode {
     }
 
     async fn start_with(on_fatal: impl Fn(Fatal) + Send + Sync + 'static) -> TestNode {
+        let node = TestNode::below_floor(on_fatal).await;
+        node.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
+        node
+    }
+
+    async fn below_floor(on_fatal: impl Fn(Fatal) + Send + Sync + 'static) -> TestNode {
         let dir = tempfile::tempdir().unwrap();
         let peers = [(1, String::from("127.0.0.1:1"))].into();
         let config = raft::Config {
@@ -67,9 +73,7 @@ impl TestNode {
         let secrets = Secrets::new(replica.clone(), None, Default::default());
         let local =
             LocalApi::new(replica, sessions, Arc::default(), audit, Storage::default(), secrets);
-        let node = TestNode { local, terms: sender, _dir: dir };
-        node.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
-        node
+        TestNode { local, terms: sender, _dir: dir }
     }
 
     /// Starts the leader loop, and waits for its first term.
@@ -239,7 +243,7 @@ async fn extreme_jobs_are_stored_and_shown() {
 
 #[tokio::test]
 async fn responses_carry_their_log_position() {
-    let node = TestNode::start().await;
+    let node = TestNode::below_floor(|fatal| panic!("{fatal:?}")).await;
     let request = |key: &str| SubmitRequest {
         spec: JobSpec { command: vec![String::from("true")], ..JobSpec::default() },
         user: UserName::from("ada"),
@@ -250,6 +254,7 @@ async fn responses_carry_their_log_position() {
     };
     let too_early = node.local.submit(request("one")).await.unwrap_err();
     assert_eq!(too_early.message, "the cluster is still starting");
+    node.run(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await;
     let first = node.local.submit(request("one")).await.unwrap();
     let (id, entered) = (first.job_id.unwrap(), first.at.unwrap());
     assert_eq!(entered.node, 1);

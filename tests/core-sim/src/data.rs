@@ -4,8 +4,8 @@ use std::cell::RefCell;
 
 use drigs_core::level::FEATURE_LEVEL;
 use drigs_core::model::{
-    Assignment, AttemptId, BlobHash, Bytes, DatasetChange, DatasetSource, DatasetUse, EndReason,
-    Ending, JobSpec, Millis, NewDataset, Timestamp, TreeRef,
+    Assignment, AttemptId, BlobHash, Bytes, Capabilities, DatasetChange, DatasetSource, DatasetUse,
+    EndReason, Ending, JobSpec, Millis, NewDataset, Timestamp, TreeRef,
 };
 use drigs_core::scheduler::handover::Datasets;
 use drigs_core::state::{Batch, Command};
@@ -71,6 +71,9 @@ impl World {
         }
         self.append(Batch { at: Timestamp(0), commands });
         for machine in &mut self.machines {
+            machine.capabilities =
+                Capabilities::BLOBS | Capabilities::PROJECTS | Capabilities::PREPARATION;
+            machine.capabilities = machine.capabilities | Capabilities::GANGS;
             machine.disk.storage.foreign = self.rng.pick(&[0, 0, 200, 700]);
         }
         self.machines[0].gpus = (0..4).map(|index| gpu(0, index, RARE_MODEL)).collect();

@@ -35,6 +35,8 @@ pub struct Machine {
     /// Whether the worker's version predates fast failover.
     pub is_old: bool,
     pub claims_freeze: bool,
+    /// Its other capabilities.
+    pub capabilities: Capabilities,
     pub disk: Disk,
     pub processes: BTreeMap<AttemptId, Process>,
     pub agent: Option<Agent>,
@@ -133,6 +135,7 @@ impl Machine {
             ephemeral: rng.one_in(2),
             is_old: true,
             claims_freeze: false,
+            capabilities: Capabilities::NONE,
             disk: Disk::default(),
             processes: BTreeMap::new(),
             agent: None,
@@ -174,9 +177,9 @@ impl Machine {
             topology: None,
             leaves_at: None,
             capabilities: if self.claims_freeze {
-                Capabilities::ALL
+                self.capabilities | Capabilities::FREEZE
             } else {
-                Capabilities::ALL.without(Capabilities::FREEZE)
+                self.capabilities
             },
         }
     }

@@ -127,8 +127,6 @@ impl World {
             coverage: BTreeMap::new(),
             rng,
         };
-        let commands = vec![Command::RaiseFeatureLevel { level: FLOOR }];
-        world.append(Batch { at: Timestamp(0), commands });
         world.after(1, SimEvent::Elect);
         for machine in 0..machines {
             let delay = world.rng.between(1, 3 * SECOND);
@@ -168,6 +166,11 @@ impl World {
 
     /// Processes all events up to `end`.
     pub fn run_until(&mut self, end: Time) {
+        // A leader does nothing below the floor. Some runs have chosen a level by now.
+        if self.log.entries.is_empty() {
+            let commands = vec![Command::RaiseFeatureLevel { level: FLOOR }];
+            self.append(Batch { at: Timestamp(0), commands });
+        }
         while let Some(entry) = self.queue.first_entry().filter(|entry| entry.key().0 <= end) {
             self.now = entry.key().0;
             let event = entry.remove();

@@ -89,7 +89,9 @@ impl Call {
         let mut json = serde_json::Deserializer::from_str(json);
         let message = DynamicMessage::deserialize(input, &mut json);
         let message = message.unwrap_or_else(|error| panic!("{method}: {error}")).encode_to_vec();
-        Call { method: method.to_owned(), message, headers: Vec::new() }
+        // Without this header, a write would be refused as that of an old client before its caller's rights are checked.
+        let headers = vec![("drigs-needs", format!("{} attack", drigs_core::level::FLOOR))];
+        Call { method: method.to_owned(), message, headers }
     }
 
     pub fn with(mut self, name: &'static str, value: impl ToString) -> Call {

@@ -29,12 +29,12 @@ RAISE = "raised the cluster's"
 
 
 @contextlib.contextmanager
-def released_lab(names, program):
+def released_lab(names, program, *flags):
     """Yields the machines, an admin's laptop with the release's command, and the job for `check_data`."""
     with Network() as network:
         try:
             first, *others = machines = [network.add(name, binary=program) for name in names]
-            line = first.init()
+            line = first.init(*flags)
             for machine in others:
                 machine.start("join", line)
             first.wait_for_roles(**dict.fromkeys(names, "voter"))
@@ -50,6 +50,15 @@ def released_lab(names, program):
 
 def level(client):
     return client.query("cluster", "status").get("feature_level")
+
+
+def start_jobs(machines, laptop):
+    """Returns one running job for each machine's GPU."""
+    script = "echo started; until [ -e /var/tmp/go ]; do sleep 0.5; done; echo ended"
+    jobs = [laptop.submit("-G", 1, "--", "sh", "-c", script) for _ in machines]
+    for job in jobs:
+        laptop.wait_for_output(job, "started")
+    return jobs
 
 
 def crashing_program(laptop, seconds):
@@ -95,6 +104,14 @@ class UpgradeFaults(unittest.TestCase):
         wait_for("no problems", lambda: laptop.json("status", program=NEW)["problems"] == [], interval=1)
         laptop.check_data(job)
 
+    def finish_jobs(self, machines, laptop, jobs):
+        for machine in machines:
+            machine.shell("touch /var/tmp/go")
+        for job in jobs:
+            laptop.wait_for_state(job, "COMPLETED")
+            self.assertEqual(laptop.drigs("logs", job).stdout, "started\nended\n")
+            self.assertEqual([it["attempt"] for it in laptop.json("inspect", job)["task_list"]], [1])
+
     def cut(self, names, seed):
         dice = random.Random(f"{names} {seed}")
         steps = [*STEPS, RAISE] if self.level_rises else STEPS
@@ -124,7 +141,7 @@ class UpgradeFaults(unittest.TestCase):
 
     def crash_early(self, names):
         with released_lab(names, self.released) as (machines, laptop, job):
-            old = laptop.machines()["a"]["program"]
+            old, running = laptop.machines()["a"]["program"], start_jobs(machines, laptop)
             laptop.drigs("cluster", "upgrade", crashing_program(laptop, 10), timeout=1800, check=False)
 
             def is_undone():
@@ -134,6 +151,7 @@ class UpgradeFaults(unittest.TestCase):
             versions = {it["version"] for it in wait_for("a leader", lambda: laptop.query("cluster", "status").get("members"))}
             self.assertEqual(level(laptop), previous_release.LEVEL)
             self.finish_upgrade(machines, laptop, job)
+            self.finish_jobs(machines, laptop, running)
         return f"the agents returned to the release; controllers had {versions}"
 
     def crash_late(self, names):
@@ -165,6 +183,32 @@ class UpgradeFaults(unittest.TestCase):
             a.network.add("b", binary=self.released).start("join", laptop.invite())
             laptop.wait_for_roles(a="voter", b="copy")
             self.assertEqual(laptop.machines()["b"]["program"], new)
+            laptop.check_data(job)
+
+    def test_a_lab_below_the_floor_is_upgraded_only_with_its_controllers_stopped(self):
+        """DRIGS_OLD_BIN can also name the program of 0.6.0, whose highest level this is."""
+        limit = "--controller-env=DRIGS_MAX_FEATURE_LEVEL="
+        with released_lab("abc", self.released, f"{limit}25") as (machines, laptop, job):
+            running = start_jobs(machines, laptop)
+            self.assertRegex(laptop.error("cluster", "upgrade", NEW, timeout=900), "stop all controllers.*nothing was restarted")
+            self.assertIn("upgrade", laptop.error("jobs", program=NEW))
+            self.assertEqual(level(laptop), 25)
+
+            for machine in machines:
+                machine.shell("pkill -f '[m]achine agent'")
+                machine.services.pop().wait(60)
+            laptop.program = NEW
+            for machine in machines:
+                machine.drigs("join", "--program", NEW, f"{limit}{self.new_level}", program=NEW, root=True)
+                machine.shell(f"umount -l /run/bin/drigs; cp {NEW} /run/bin/drigs; chmod 755 /run/bin/drigs")
+            a, b, c = machines
+            for machine in a, b:
+                machine.start("join", until="starting")
+            wait_for("two controllers to reach the floor", lambda: level(laptop) == previous_release.LEVEL, interval=1)
+            c.start("join", until="starting")
+            wait_for("the new program's level", lambda: level(laptop) == self.new_level, timeout=600, interval=1)
+            laptop.wait_for_roles(a="voter", b="voter", c="voter")
+            self.finish_jobs(machines, laptop, running)
             laptop.check_data(job)
 
     def test_power_cuts(self):

@@ -159,7 +159,7 @@ impl Project {
     /// Maximum length in bytes of a path in [`Self::left_out`] or [`Self::added_files`], and of a name in a [`GitHistory`].
     pub const MAX_NAME: usize = 255;
 
-    /// Whether the environment cannot be built below [`ENVIRONMENTS_LEVEL`](crate::level::ENVIRONMENTS_LEVEL).
+    /// Whether the environment needs a worker with [`Capabilities::ENVIRONMENTS`].
     fn needs_environments_level(&self) -> bool {
         use DependencyFormat::{Pylock, Setuptools, ToolLock};
         self.environment.as_ref().is_some_and(|it| {

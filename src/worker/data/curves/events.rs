@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crc_fast::CrcAlgorithm::Crc32Iscsi;
 use prost::Message as _;
 
-use super::{event_proto as proto, section::MAX_NAMES, source::Source};
+use super::{event_messages as messages, section::MAX_NAMES, source::Source};
 
 const HEADER_BYTES: u64 = 12;
 const CHECKSUM_BYTES: u64 = 4;
@@ -97,17 +97,17 @@ impl<'a> Reader<'a> {
 
     /// Returns `None` if the message is invalid.
     fn event(&mut self, message: Bytes) -> Option<Event> {
-        let proto::Event { wall_time, step, summary, session_log } =
-            proto::Event::decode(message).ok()?;
+        let messages::Event { wall_time, step, summary, session_log } =
+            messages::Event::decode(message).ok()?;
         let mut scalars = Vec::new();
         for value in summary.unwrap_or_default().values {
-            let proto::Value { tag, simple_value, tensor, metadata } =
-                proto::Value::decode(value).ok()?;
+            let messages::Value { tag, simple_value, tensor, metadata } =
+                messages::Value::decode(value).ok()?;
             let tag = String::from_utf8_lossy(&tag[..tag.len().min(MAX_TAG_BYTES)]).into_owned();
             let number = match tensor {
                 None => simple_value.map(f64::from),
                 Some(tensor) if self.is_scalar(&tag, metadata) => {
-                    Some(proto::Tensor::decode(tensor).ok()?.scalar()?)
+                    Some(messages::Tensor::decode(tensor).ok()?.scalar()?)
                 }
                 Some(_) => None,
             };
@@ -121,7 +121,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Whether the tensor of `tag` belongs to the scalar plugin.
-    fn is_scalar(&mut self, tag: &str, metadata: Option<proto::Metadata>) -> bool {
+    fn is_scalar(&mut self, tag: &str, metadata: Option<messages::Metadata>) -> bool {
         let Some(plugin) = metadata.and_then(|it| it.plugin_data?.plugin_name) else {
             return self.tags.contains(tag);
         };

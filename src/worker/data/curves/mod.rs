@@ -3,7 +3,7 @@
 //! A *log* is a file with values: the results file, a TensorBoard event file, or a file that `--results` names. A *section* is the part
 //! of a log that one attempt wrote. Nothing within a section replaces a point. A later attempt's section does.
 
-mod event_proto;
+mod event_messages;
 mod events;
 pub mod fuzz;
 pub mod history;
