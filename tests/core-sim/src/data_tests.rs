@@ -39,9 +39,9 @@ const REQUIRED_COVERAGE: &[&str] = &[
 const PLANTS: &[(Plant, &str, u64)] = &[
     (Plant::DatasetsAreNotEvicted, "deleted before cheaper data", 1),
     (Plant::StoppedJobsAreNotKept, "deleted before cheaper data", 1),
-    (Plant::HandoversAreNotCounted, "hands its GPUs over again", 10),
-    (Plant::SetupsAreNotReported, "a loan outlasts its bound", 2),
-    (Plant::FullDisksCountAsFailures, "for lack of room", 11),
+    (Plant::HandoversAreNotCounted, "hands its GPUs over again", 16),
+    (Plant::SetupsAreNotReported, "a loan outlasts its bound", 3),
+    (Plant::FullDisksCountAsFailures, "for lack of room", 102),
 ];
 
 /// The time that messages, a change of leader and a restart of the agent can add to a loan.

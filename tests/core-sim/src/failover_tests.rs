@@ -32,20 +32,20 @@ const REQUIRED_COVERAGE: &[&str] = &[
 const PLANTS: &[(Plant, u64)] = &[
     (Plant::FencedVoterRenews, 1),
     (Plant::FencesForgottenAtRestart, 2),
-    (Plant::RestartTakenAsNoRenewal, 18),
+    (Plant::RestartTakenAsNoRenewal, 12),
     (Plant::LastRenewalIgnored, 1),
     (Plant::SilentVoterTakenAsFenced, 3),
     (Plant::RemovedVoterTakenAsFenced, 1),
-    (Plant::RenewalCountedFromReceipt, 12),
+    (Plant::RenewalCountedFromReceipt, 4),
     (Plant::RenewalExtendsLostAfter, 2),
     (Plant::ThawedBeforeTheKill, 1),
     (Plant::OldWorkerClaimsToFreeze, 25),
-    (Plant::ShimsNeedTheAgent, 2),
+    (Plant::ShimsNeedTheAgent, 1),
     (Plant::DropTakenAsConfirmed, 1),
-    (Plant::DroppedVoterStillAsked, 1),
+    (Plant::DroppedVoterStillAsked, 2),
     (Plant::SilenceSurvivesTheConnection, 2),
-    (Plant::RenewalsNotRecorded, 1),
-    (Plant::UnfencedVoterRecorded, 10),
+    (Plant::RenewalsNotRecorded, 2),
+    (Plant::UnfencedVoterRecorded, 1),
 ];
 
 #[test]

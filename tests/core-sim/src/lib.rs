@@ -91,14 +91,15 @@ const SEEDS_PER_FAULT: Range<u64> = 1..201;
 /// Seeds to try first, for faults that few seeds expose. An outdated entry only costs time; the test prints the current seeds.
 const KNOWN_SEEDS: &[(Plant, u64)] = &[
     (Plant::ContactCountedFromReceipt, 9),
-    (Plant::ContactRenewedWithoutAnswer, 44),
-    (Plant::ContactForgottenByShims, 63),
-    (Plant::WorkerClockStandsStill, 13),
+    (Plant::ContactRenewedWithoutAnswer, 15),
+    (Plant::ContactForgottenByShims, 13),
+    (Plant::WorkerClockStandsStill, 25),
     (Plant::LateStartCountsFromItsStart, 35),
-    (Plant::StopsAreNotPassedOn, 6),
-    (Plant::DeposedLeaderActsOn, 86),
+    (Plant::StopsAreNotPassedOn, 9),
+    (Plant::DeposedLeaderActsOn, 66),
     (Plant::LeasesAreNotRecorded, 8),
-    (Plant::OwedEndsAreDropped, 3),
+    (Plant::NoOrdersTakenForEmptyOnes, 14),
+    (Plant::OwedEndsAreDropped, 13),
     (Plant::ReportsUnderThePresentEpoch, 3),
     (Plant::EndsOfOtherAttemptsTaken, 3),
 ];
