@@ -195,7 +195,7 @@ class UpgradeFaults(unittest.TestCase):
             self.assertEqual(level(laptop), 25)
 
             for machine in machines:
-                machine.shell("pkill -f '[m]achine agent'")
+                machine.shell("pkill -f '[-]-foreground'")
                 machine.services.pop().wait(60)
             laptop.program = NEW
             for machine in machines:
