@@ -52,7 +52,8 @@
 /// - 30: a job can need its submitter's directory. It gains the workers that turn out to have it, and waits while that is unavailable.
 /// - 31: a job can name the log that has its results.
 /// - 32: fields of an attempt's ending, and no longer its message, say that its directory was unavailable or its grace period ended.
-pub const FEATURE_LEVEL: u32 = 32;
+/// - 33: jobs are private by default, a personal worker takes only its owner's jobs, and rights follow a user's present role.
+pub const FEATURE_LEVEL: u32 = 33;
 
 /// The lowest feature level at which a cluster serves: that of the previous release. A leader raises an older cluster to it first.
 /// Only the code that replays stored log entries or reads stored rows looks at lower levels.
@@ -158,3 +159,5 @@ pub const BUILDS_LEVEL: u32 = 29;
 pub const EXISTING_LABS: u32 = 30;
 /// First feature level at which no rule reads the message of an [`Ending`](crate::model::Ending).
 pub const ENDING_FIELDS: u32 = 32;
+/// First feature level with the rules for privacy that [`FEATURE_LEVEL`] lists.
+pub const PRIVACY_LEVEL: u32 = 33;
