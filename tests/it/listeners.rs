@@ -312,6 +312,7 @@ fn web_pages_and_proxied_callers_do_not_inherit_the_local_users_rights() {
 fn exported_values_are_shown_only_to_the_owner_and_admins() {
     let Some(mut machine) = Namespace::new() else { return };
     start_server(&mut machine, "root", "");
+    machine.expect(0, "root", "drigs settings set --private-jobs false");
     let submit = "PRIVATE=hunter2 timeout 60 drigs submit --wait --export ALL -C / -- sh -c 'test ${#PRIVATE} = 7'";
     machine.expect(0, "daemon", submit);
     let read_everything = r#"

@@ -482,8 +482,8 @@ fn long_polls_do_not_block_other_requests() {
 #[test]
 fn revoking_a_token_closes_its_streams() {
     let lab = Lab::start(&["--controllers", "3", "--workers", "1"]);
-    let job = lab.submit(shell("talks", "echo one; sleep 600"));
-    let held = lab.submit(JobSpec { held: true, ..shell("held", "true") });
+    let job = lab.submit_as("ann", shell("talks", "echo one; sleep 600"));
+    let held = lab.submit_as("ann", JobSpec { held: true, ..shell("held", "true") });
     lab.wait_for_state(job, TaskState::Running);
     let token = replicated_token(&lab, "--user ann --role viewer --name ann");
     let streams = [

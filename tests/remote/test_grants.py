@@ -14,8 +14,6 @@ class Grants(ProjectTest):
     def setUpClass(cls):
         super().setUpClass()
         cls.add_worker(has_tools=False)
-        with cls.as_admin():
-            cls.cluster.drigs("settings", "set", "--private-jobs", "true")
 
     def user(self, name, role="user"):
         with self.as_admin():

@@ -44,8 +44,6 @@ class HostPaths(ClusterTest):
     def test_private_jobs_hide_the_warning_from_other_users(self) -> None:
         cluster = self.cluster
         ann, bob = cluster.token("ann"), cluster.token("bob")
-        cluster.drigs("settings", "set", "--private-jobs", "true")
-        self.addCleanup(cluster.drigs, "settings", "set", "--private-jobs", "false")
         job = cluster.submit("--", "sleep", "600", token=ann, env={"VIRTUAL_ENV": "/no/secret-venv"})
         self.addCleanup(cluster.drigs, "cancel", job)
         wait_for("the warning", lambda: cluster.json("inspect", job).get("warnings"))

@@ -57,7 +57,6 @@ class PackageLists(RealToolsTest):
         listed = self.cluster.drigs("inspect", "--packages", job).stdout
         self.assertEqual(listed, f"branch @ git+{self.index.url}/static/branch/.git@{first}\nmoving==1.0\n")
         self.assertEqual(self.cluster.json("inspect", job)["packages"][0]["lines"], listed.splitlines())
-        self.cluster.drigs("settings", "set", "--private-jobs", "true", token=self.cluster.secret)
         self.assertIn("are private", self.cluster.error("inspect", "--packages", job, token=self.bob))
 
         held = self.rerun(f"{job}.0", "--hold")

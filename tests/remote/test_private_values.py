@@ -87,7 +87,6 @@ class PrivateValues(ProjectTest):
         cluster = self.cluster
         self.add_worker(has_tools=False)
         with self.as_admin():
-            cluster.drigs("settings", "set", "--private-jobs", "true")
             stranger = cluster.token("cy")
         wait_for("a ready worker", lambda: cluster.json("status")["workers_ready"])
         stored, jobs = self.submit_in_every_way()

@@ -122,8 +122,6 @@ class Python(ClusterTest):
         expected = drigs.TaskCurves(f"{job}.0", [drigs.Curve("loss", "step", [1, 91], [1e-05, 1e-05])])
         self.assertEqual(asyncio.run(client.curves("trial", "loss")), [expected])
 
-        self.cluster.drigs("settings", "set", "--private-jobs", "true")
-        self.addCleanup(self.cluster.drigs, "settings", "set", "--private-jobs", "false")
         owner, other = (drigs.Client(self.url, it, ca=self.cluster.ca) for it in (self.token, self.cluster.token("fred")))
         asyncio.run(client.grant(job, "fred"))
         self.assertEqual((other.job(job).readers, other.curves(job, "loss")), (["fred"], [expected]))

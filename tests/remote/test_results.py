@@ -174,6 +174,8 @@ class Results(ClusterTest):
             with response:
                 return response.status, json.load(response)
 
+        self.drigs("settings", "set", "--private-jobs", "false")
+        self.addCleanup(self.drigs, "settings", "set", "--private-jobs", "true")
         task = get("/tasks")[1][0]
         self.assertEqual((task["numbers"], task["results"]["loss"]), ({"loss": 1e-05, "seed": 9007199254740993}, "1e-05"))
         curve = {"name": "loss", "axis": "line", "steps": [1, 2], "values": [9, 1e-05], "thinned": False}
@@ -184,7 +186,6 @@ class Results(ClusterTest):
         self.assertEqual([get(it)[0] for it in (".33/curves", "/curves?tasks=a", ".1/curves?tasks=1")], [404, 400, 400])
 
         self.drigs("settings", "set", "--private-jobs", "true")
-        self.addCleanup(self.drigs, "settings", "set", "--private-jobs", "false")
         self.assertEqual([get("/curves", token)[0] for token in (ann, bob)], [200, 403])
         task = get("/tasks")[1][0]
         self.assertEqual((task["numbers"], task["results"]), ({}, {}))

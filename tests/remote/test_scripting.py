@@ -84,7 +84,6 @@ class Scripting(unittest.TestCase):
         flags = ["--controllers", "1", "--workers", "1", "--cpus", "8", "--gpus", "simulated:4xT4"]
         cls.lab = cls.enterClassContext(Lab(*flags, env=env, directory=Path(home, "lab")))
         cls.ann, cls.bob = cls.lab.token("ann"), cls.lab.token("bob")
-        cls.lab.drigs("settings", "set", "--private-jobs", "true")
 
     def setUp(self) -> None:
         self.dir = self.lab.cwd = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="drigs-client-")))

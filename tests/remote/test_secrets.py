@@ -153,12 +153,7 @@ class Secrets(ClusterTest):
             found = [command for command, done in results.items() if word in done.stdout + done.stderr]
             return found + [path for path in paths if word in request(cluster, token, path)[1]]
 
-        self.assertEqual(revealing(self.bob), commands + paths)
-        self.assertIn("role admin", cluster.error("settings", "set", "--private-jobs", "true", token=self.bob))
-        cluster.drigs("settings", "set", "--private-jobs", "true")
-        self.addCleanup(cluster.drigs, "settings", "set", "--private-jobs", "false")
-        addresses = [it.address for it in cluster.controllers]
-        wait_for("replication", lambda: all(cluster.json("--stale", "-H", it, "settings")["private_jobs"] for it in addresses))
+        self.assertIn("role admin", cluster.error("settings", "set", "--private-jobs", "false", token=self.bob))
         for token in (self.bob, self.viewer):
             self.assertEqual(revealing(token), [])
             self.assertEqual(cluster.json("inspect", job, token=token)["status"], "FAILED")
@@ -177,6 +172,12 @@ class Secrets(ClusterTest):
 
         self.assertIn(word, wait_for("a retry", lambda: explain_backoff(self.ann)))
         self.assertNotIn(word, wait_for("a retry", lambda: explain_backoff(self.bob)))
+
+        cluster.drigs("settings", "set", "--private-jobs", "false")
+        self.addCleanup(cluster.drigs, "settings", "set", "--private-jobs", "true")
+        addresses = [it.address for it in cluster.controllers]
+        wait_for("replication", lambda: not any(cluster.json("--stale", "-H", it, "settings")["private_jobs"] for it in addresses))
+        self.assertEqual(revealing(self.bob), commands + paths)
 
 
 class Key(unittest.TestCase):

@@ -213,18 +213,16 @@ class Control(QueryTest):
         own = self.held(token=bob)
         self.assertEqual(self.lines("squeue", "-h", "--me", "-o", "%i %u", token=bob), [f"{own} bob"])
         self.assertIn("Access/permission denied", self.cluster.refused("scancel", job, token=bob))
-        self.assertIn("secret", self.cluster.out("scontrol", "show", "job", job, token=bob))
-
-        self.cluster.drigs("settings", "set", "--private-jobs", "on")
-        self.addCleanup(self.cluster.drigs, "settings", "set", "--private-jobs", "off")
-        # A controller reads the setting from its own state, which can lag behind the leader's.
-        for controller in self.cluster.controllers:
-            wait_for("the setting", lambda at=controller.address: self.cluster.json("-H", at, "--stale", "settings")["private_jobs"])
         self.assertIn("Access/permission denied", self.cluster.refused("scontrol", "write", "batch_script", job, "-", token=bob))
         for command in (["scontrol", "show", "job", job], ["squeue", "-j", job, "-o", "%all"], ["sacct", "-Pj", job, "-o", "all"]):
             for text in ("secret", str(self.cluster.cwd)):
                 self.assertIn(text, self.cluster.out(*command, token=ann))
                 self.assertNotIn(text, self.cluster.out(*command, token=bob))
+
+        self.cluster.drigs("settings", "set", "--private-jobs", "off")
+        self.addCleanup(self.cluster.drigs, "settings", "set", "--private-jobs", "on")
+        # A controller reads the setting from its own state, which can lag behind the leader's.
+        wait_for("the setting", lambda: "secret" in self.cluster.out("scontrol", "show", "job", job, token=bob))
 
 
 class UnresolvableNames(unittest.TestCase):

@@ -108,6 +108,8 @@ class Sbatch(ScriptTest):
             self.assertRegex(error, f"^{command}: error: {words}: no worker can run this job: 8 GPUs")
 
     def test_other_users_cannot_read_exported_values(self):
+        self.cluster.drigs("settings", "set", "--private-jobs", "off")
+        self.addCleanup(self.cluster.drigs, "settings", "set", "--private-jobs", "on")
         job = self.held("--export=ALL,KEY=hidden-1", "--container-image=a", "--container-env=OTHER", env={"OTHER": "hidden-2"})
         self.assertNotIn("hidden-", self.cluster.drigs("inspect", job, "-o", "json", token=self.cluster.token("eve")).stdout)
         self.assertIn("hidden-1", str(self.spec(job)))

@@ -28,8 +28,11 @@ use crate::raft::{
 use crate::store::{self, EventBuffer};
 use drigs_client::api::{ApiError, ClusterView, ErrorKind, ErrorReason, Position};
 use drigs_client::rpc::proto::{ProbeRequest, peer_server::PeerServer};
-use drigs_core::level::FLOOR;
-use drigs_core::model::lineage::{Relation, relation};
+use drigs_core::level::{FIRST_LEVEL, FLOOR, PRIVACY_LEVEL};
+use drigs_core::model::{
+    RuleChange, Setting,
+    lineage::{Relation, relation},
+};
 use drigs_core::state::{Command, Outcome, State};
 
 /// Handle of this controller's Raft replica. Clones share the replica.
@@ -302,7 +305,12 @@ impl Raft {
                 tracing::error!(%cause, "the cluster does not serve");
             }
             if let Ok(Some(level)) = next {
-                let raise = vec![Command::RaiseFeatureLevel { level }];
+                let mut raise = vec![Command::RaiseFeatureLevel { level }];
+                // A new cluster can begin to serve below the level that makes jobs private.
+                let is_new = self.read(|state| state.counters.feature_level == FIRST_LEVEL);
+                if is_new && level < PRIVACY_LEVEL {
+                    raise.push(Command::ChangeRules(RuleChange::Set(Setting::PrivateJobs(true))));
+                }
                 match self.propose_fenced(fence.clone(), raise).await {
                     Ok(_) => continue,
                     Err(error) => {

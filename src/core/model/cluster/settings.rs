@@ -15,7 +15,7 @@ pub struct Settings {
     pub retention: Millis,
     /// Maximum uncompressed size of one job's `--files`.
     pub max_files_size: Bytes,
-    /// Whether only a job's owner and admins can see its environment, command and output.
+    /// Whether only a job's owner and admins can see its environment, command and output. Feature level 33 turns it on.
     pub private_jobs: bool,
     /// The failover timeout: tasks are rescheduled within this time after their machine dies. `None` turns this fast failover off,
     /// and tasks are then rescheduled only after their job's `lost_after` timeout for unreachable workers.

@@ -9,8 +9,8 @@ use std::{
 use crate::level::EXISTING_LABS;
 use crate::level::NAMED_DEPENDENCIES;
 use crate::level::{
-    FIRST_LEVEL, PER_USER_KEYS, PROTECTION_LEVEL, REQUEUE_DEPENDENCIES, REQUEUE_FILES,
-    RETENTION_LEVEL, RULES, SHARED_CLUSTER_LEVEL, WORKER_TIMES,
+    FIRST_LEVEL, PER_USER_KEYS, PRIVACY_LEVEL, PROTECTION_LEVEL, REQUEUE_DEPENDENCIES,
+    REQUEUE_FILES, RETENTION_LEVEL, RULES, SHARED_CLUSTER_LEVEL, WORKER_TIMES,
 };
 use crate::model::submit_context::{DEFAULT_CPUS, NEEDS_DIRECTORY};
 use crate::model::{
@@ -615,6 +615,10 @@ impl State {
         }
         if self.counters.feature_level == FIRST_LEVEL && level >= PROTECTION_LEVEL {
             self.counters.rules.settings.protection = true;
+        }
+        // Earlier levels store an admin's "off" exactly like their default, so only a later choice can be kept.
+        if self.counters.feature_level < PRIVACY_LEVEL && level >= PRIVACY_LEVEL {
+            self.counters.rules.settings.private_jobs = true;
         }
         // It is unknown for how long the cluster has worked since these jobs finished.
         if self.counters.feature_level < RETENTION_LEVEL

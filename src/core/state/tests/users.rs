@@ -65,6 +65,21 @@ fn a_removal_waits_for_the_jobs_and_opens_no_queue() {
 }
 
 #[test]
+fn jobs_become_private_once_and_a_later_choice_stays() {
+    for before in ["+1s", "level 31", "level 31; set private true", "level 32; set private false"] {
+        let mut world = World::default();
+        accept(&mut world, &format!("{before}; level 33"));
+        assert!(world.state.settings().private_jobs, "{before}");
+        accept(&mut world, "set private false");
+        reject(&mut world, "level 33", "33");
+        assert!(!world.state.settings().private_jobs, "{before}");
+    }
+    let mut world = World::default();
+    accept(&mut world, "level 32");
+    assert!(!world.state.settings().private_jobs, "old logs replay unchanged");
+}
+
+#[test]
 fn only_a_new_cluster_starts_with_protection() {
     assert!(cluster().state.settings().protection);
     let mut world = World::default();
