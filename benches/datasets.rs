@@ -143,7 +143,7 @@ fn submission(state: &State, job: &Job, missing: &BTreeMap<WorkerId, MissingPath
     let mut spec = JobSpec::default();
     let reference = format!("d{}", job.dataset).parse().expect("the name is valid");
     spec.project_mut().datasets.push(DatasetUse { reference, dir: None, resolved: None });
-    let preferred = preferred_workers(state, &spec, missing);
+    let preferred = preferred_workers(state, &"ann".into(), &spec, missing);
     let fallback = (!preferred.is_empty()).then(Default::default);
     let key = Uuid::new_v4().to_string().as_str().into();
     Command::SubmitJob(Box::new(SubmitJob { spec, user: "ann".into(), key, preferred, fallback }))
@@ -169,6 +169,7 @@ fn cluster() -> State {
             topology: None,
             leaves_at: None,
             capabilities: Capabilities::ALL,
+            tenancy: Default::default(),
         };
         apply(&mut state, Command::RegisterWorker(registration));
     }

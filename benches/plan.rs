@@ -43,6 +43,7 @@ fn register(state: &mut State, number: u64, cores: u64, gpus: u32) {
         topology: None,
         leaves_at: None,
         capabilities: drigs_core::model::Capabilities::ALL,
+        tenancy: Default::default(),
     };
     state.apply(Command::RegisterWorker(registration)).expect("a new worker can register");
 }

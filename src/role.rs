@@ -66,10 +66,13 @@ pub struct ServerArgs {
     #[arg(long, env = "DRIGS_VRAM_GUARD", help_heading = "Worker", value_enum, default_value_t)]
     pub vram_guard: guard::Mode,
     /// User that jobs run as: same-name (the local account with the submitter's name), per-user (the same, but creates a private
-    /// account for a user without a regular one), agent (the server's user), or a user name
-    /// [default: same-name if the server runs as root, otherwise agent]
+    /// account for a user without a regular one), agent (the server's user, for everyone's jobs), or a user name
+    /// [default: same-name if the server runs as root; otherwise the server's user, and only for --owner]
     #[arg(long, env = "DRIGS_RUN_AS", help_heading = "Worker", value_name = "USER")]
     pub run_as: Option<String>,
+    /// Run only this user's jobs [default without root and --run-as: your account's name]
+    #[arg(long, env = "DRIGS_OWNER", help_heading = "Worker", value_name = "USER")]
+    pub owner: Option<String>,
     /// Log format
     #[arg(
         long,
@@ -155,6 +158,8 @@ impl ServerArgs {
             checkpoint_budget: String::from("50G"),
             limits: true,
             run_as: self.run_as,
+            personal: false,
+            owner: self.owner,
             prolog: None,
             epilog: None,
             hook_timeout: String::from("1m"),

@@ -213,6 +213,7 @@ fn register(store: &mut Store<'_>) -> anyhow::Result<WorkerId> {
         topology: None,
         leaves_at: None,
         capabilities: drigs_core::model::Capabilities::ALL,
+        tenancy: Default::default(),
     })])?;
     let [Event::WorkerRegistered(worker)] = events[..] else {
         bail!("unexpected events after registering a worker: {events:?}");

@@ -411,6 +411,7 @@ fn hello(number: usize) -> Hello {
         topology: None,
         leaves_at: None,
         capabilities: Capabilities::ALL,
+        tenancy: Default::default(),
     };
     Hello {
         reserved_memory: Default::default(),

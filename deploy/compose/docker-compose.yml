@@ -37,6 +37,8 @@ x-worker: &worker
   <<: *drigs
   command:
     - worker
+    # The image has no root, and this lab is for all of its users.
+    - --run-as=agent
     - --cpus=${DRIGS_LAB_CPUS:-4}
     - --memory=${DRIGS_LAB_MEMORY:-4G}
     - --gpus=${DRIGS_LAB_GPUS:-simulated:2xT4}

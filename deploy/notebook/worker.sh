@@ -2,11 +2,12 @@
 # Lends this machine to a DRIGS cluster for as long as it lasts: a notebook of Kaggle or Colab, or whatever else can not be dialled.
 # It needs no root and only dials out.
 #
-#   DRIGS_JOIN=drigs1_… sh worker.sh      # the join string that `drigs token create --role worker` prints
+#   DRIGS_JOIN=drigs1_… sh worker.sh      # the join string that `drigs token create --role worker --user NAME` prints
 #   DRIGS_JOIN=ctl1:7070,ctl2:7070,ctl3:7070 DRIGS_TLS_CA=ca.pem DRIGS_TOKEN=… sh worker.sh
 #
-# DRIGS_TOKEN                      of `drigs token create --role worker`, good for this machine alone
+# DRIGS_TOKEN                      of `drigs token create --role worker --user NAME`, good for this machine alone
 # GATEWAY=me@gateway.example.com   goes there by ssh, and from there to controllers that can not be dialled themselves
+# DRIGS_RUN_AS=agent               takes everyone's jobs, not only NAME's; needs a token made without --user
 # SESSION=12h                      how long the machine lives, from its start on
 # DRIGS_URL=https://…/drigs-worker where to get the program, if it is neither on the path nor beside this script
 # Every other setting of a worker is a variable as well: DRIGS_GPUS, DRIGS_LABEL, …
@@ -15,9 +16,9 @@ set -eu
 say() { echo "worker.sh: $*" >&2; }
 fail() { say "$*"; exit 2; }
 
-[ -n "${DRIGS_JOIN:-}" ] || fail "DRIGS_JOIN is not set: set it to the join string from \`drigs token create --role worker\`"
+[ -n "${DRIGS_JOIN:-}" ] || fail "DRIGS_JOIN is not set: set it to the join string from \`drigs token create --role worker --user NAME\`"
 case $DRIGS_JOIN in
-    *:*) [ -n "${DRIGS_TOKEN:-}${DRIGS_TOKEN_FILE:-}" ] || fail "DRIGS_TOKEN is not set: \`drigs token create --role worker\` makes one" ;;
+    *:*) [ -n "${DRIGS_TOKEN:-}${DRIGS_TOKEN_FILE:-}" ] || fail "DRIGS_TOKEN is not set: \`drigs token create --role worker --user NAME\` makes one" ;;
     # A join string contains the token.
     *) [ -z "${GATEWAY:-}" ] || fail "GATEWAY needs DRIGS_JOIN=host:7070,host:7070 and DRIGS_TOKEN instead of a join string" ;;
 esac
@@ -75,7 +76,8 @@ if [ -z "${DRIGS_LIFETIME:-}" ]; then
 fi
 
 DRIGS_EPHEMERAL=true
-# In a notebook everybody is root, and nobody else has a name there.
+# In a notebook everybody is root, and nobody else has a name there. So it takes only its owner's jobs, unless it is told otherwise.
+[ "${DRIGS_RUN_AS:-}" = agent ] || export DRIGS_PERSONAL=true
 DRIGS_RUN_AS=${DRIGS_RUN_AS:-agent}
 DRIGS_DATA_DIR=${DRIGS_DATA_DIR:-$home/data}
 DRIGS_NOTICE=${DRIGS_NOTICE:-1m}

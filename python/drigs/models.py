@@ -317,6 +317,7 @@ class WorkerInfo:
     registered_at: datetime | None = None
     last_heartbeat: datetime | None = None
     devices: list[ComputeDevice] = field(default_factory=list)
+    owner: str | None = None
 
     @property
     def state(self) -> str:

@@ -16,6 +16,7 @@ use crate::{
     network,
     records::{Controller, Endpoint, Env, Settings},
     service::Service,
+    tenancy,
 };
 use drigs_client::rpc::account::current_user;
 use drigs_worker::system::network::{HOSTS_VARIABLE, has_password};
@@ -83,7 +84,8 @@ pub fn worker_env(layout: &Layout, settings: &Settings, join: &[String]) -> Env 
     if is_root() {
         set("DRIGS_RUN_AS", String::from("per-user"));
     } else {
-        set(LOGIN_OWNER, current_user().to_string());
+        let owner = tenancy::owner(settings).cloned();
+        set(LOGIN_OWNER, owner.unwrap_or_else(|| current_user().to_string()));
     }
     set(HOSTS_VARIABLE, text(layout.hosts()));
     // The secret still works after a restore from a backup that is older than the machine.

@@ -25,6 +25,7 @@ mod services;
 mod set_aside;
 mod setup;
 mod systemd;
+mod tenancy;
 mod unit_files;
 
 use std::process::ExitCode;

@@ -79,14 +79,14 @@ impl Fixture {
         }
     }
 
-    /// Makes every API call. Returns the allowed calls, the denied calls and the first denial message.
+    /// Makes every API call. Returns the allowed calls, the denied calls and the first denial of a change.
     fn try_all_calls(&self, lab: &Lab, api: &Client) -> String {
         let (mut allowed, mut denied, mut why) = (Vec::new(), Vec::new(), None);
         for (name, answer) in self.calls(api) {
             match lab.wait(answer) {
                 Err(error) if error.kind == ErrorKind::Denied => {
                     denied.push(name);
-                    why.get_or_insert(error.message);
+                    why = why.or(Some(error.message).filter(|_| name != "logs"));
                 }
                 // Any other error means that authorization passed.
                 Ok(()) | Err(_) => allowed.push(name),
@@ -174,13 +174,13 @@ fn each_role_allows_exactly_its_calls() {
     let outcome_for =
         |flags: &str| fixture.try_all_calls(&lab, &client(&lab, &replicated_token(&lab, flags)));
     expect![[r#"
-        may: jobs, job, tasks, explain, wait, logs, workers, gpus, queues, rules, status, cluster
-        may not: submit, hold own, hold, release, requeue, update, cancel, drain, resume, forget, put queue, change rules, tokens, create token, revoke token, change members, backup
+        may: jobs, job, tasks, explain, wait, workers, gpus, queues, rules, status, cluster
+        may not: logs, submit, hold own, hold, release, requeue, update, cancel, drain, resume, forget, put queue, change rules, tokens, create token, revoke token, change members, backup
         the role user is required to submit jobs, and token `ann-sees` has the role viewer
     "#]].assert_eq(&outcome_for("--user ann --role viewer --name ann-sees"));
     expect![[r#"
-        may: jobs, job, tasks, explain, wait, logs, workers, gpus, queues, rules, status, cluster, submit, hold own
-        may not: hold, release, requeue, update, cancel, drain, resume, forget, put queue, change rules, tokens, create token, revoke token, change members, backup
+        may: jobs, job, tasks, explain, wait, workers, gpus, queues, rules, status, cluster, submit, hold own
+        may not: logs, hold, release, requeue, update, cancel, drain, resume, forget, put queue, change rules, tokens, create token, revoke token, change members, backup
         job 3 belongs to bob: the role admin is required to hold jobs of other users
     "#]].assert_eq(&outcome_for("--user ann --name ann-works"));
     expect![[r#"
@@ -301,6 +301,7 @@ pub fn hello(worker: Uuid, name: &str) -> WorkerMessage {
             topology: None,
             leaves_at: None,
             capabilities: drigs_core::model::Capabilities::ALL,
+            tenancy: Default::default(),
         },
         incarnation: Uuid::new_v4(),
         cluster_id: None,

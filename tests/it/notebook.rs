@@ -65,7 +65,10 @@ fn a_notebook_worker_joins_and_its_successor_takes_over_the_job() {
     fs::create_dir(&tools).unwrap();
     fs::write(tools.join("ssh"), SSH).unwrap();
     fs::set_permissions(tools.join("ssh"), fs::Permissions::from_mode(0o755)).unwrap();
-    let join_token = token(&lab, "--role worker --uses 2");
+    let join_token = token(
+        &lab,
+        &format!("--role worker --uses 2 --user {}", drigs_client::rpc::account::current_user()),
+    );
 
     let port = test_support::ports::reserve().port();
     let server = format!("SERVER=exec python3 -m http.server --bind 127.0.0.1 {port}");

@@ -466,6 +466,7 @@ fn late_hello() -> Hello {
             topology: None,
             leaves_at: None,
             capabilities: drigs_core::model::Capabilities::ALL,
+            tenancy: Default::default(),
         },
         incarnation: Uuid::new_v4(),
         cluster_id: None,

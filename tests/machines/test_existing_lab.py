@@ -129,7 +129,7 @@ class ExistingLab(MachinesTest):
 
     def test_without_root_only_the_installers_jobs_use_the_saved_login(self):
         a = self.network.add("a")
-        a.init(root=False)
+        a.init("--worker-env=DRIGS_RUN_AS=agent", root=False)
         ann, whoami = a.add_user("ann"), ("run", "--", "drigs", "whoami", "-o", "json", "--deadline=2s")
         self.assertEqual(json.loads(a.drigs(*whoami).stdout)["user"], "pat")
         self.assertIn("not logged in", str(ann.drigs(*whoami, check=False)))

@@ -99,7 +99,7 @@ class Setup(MachinesTest):
         self.assertEqual(list((b.dir / "controller-config").iterdir()), [])
         output = c.start("join", self.line, root=False)
         self.assertIn("never run a controller, because without root", output)
-        self.assertIn("all jobs run as pat", output)
+        self.assertIn("takes only the jobs of pat", output)
         self.assertEqual(list(c.disk.glob("lib/home/**/management.json")), [])
         a.wait_for_roles(a="voter", b="worker", c="worker")
         self.assertIn("belongs to another cluster", b.error("join", self.network.add("d").init(root=False), root=True))

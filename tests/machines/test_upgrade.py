@@ -1,5 +1,6 @@
 """An upgrade is reversible until it is committed, and every machine gets it. `extended/test_upgrade_faults.py` starts from a release."""
 
+import json
 import re
 
 from drigs_testing import previous_release, wait_for
@@ -7,6 +8,27 @@ from drigs_testing.machines import DIR, MachinesTest
 
 
 class Upgrade(MachinesTest):
+    def test_a_machine_without_root_is_upgraded_only_after_a_choice_of_whose_jobs_it_takes(self):
+        a = self.network.add("a")
+        a.init(root=False)
+        ann = a.add_user("ann")
+        a.drigs("run", "--", "true")
+        job = ann.submit("--", "true")
+        self.assertIn("personal, and takes only the jobs of its owner", ann.drigs("explain", job).stdout)
+
+        # The previous release stored no choice.
+        path = next(it for it in a.disk.glob("lib/home/pat/.local/state/drigs/*/*.json") if "DRIGS_OWNER" in it.read_text() and "worker_env" in it.read_text())
+        settings = json.loads(path.read_text())
+        del settings["worker_env"]["DRIGS_OWNER"]
+        path.write_text(json.dumps(settings))
+        old, program = a.machines()["a"]["program"], a.release("new")
+        for command in ["cluster", "upgrade", program], ["join", "--program", program]:
+            self.assertRegex(a.error(*command), "a has no root, so choose .*DRIGS_OWNER=pat.*DRIGS_RUN_AS=agent")
+        self.assertEqual(a.machines()["a"]["program"], old)
+        self.assertIn("everyone's jobs run as pat", a.drigs("join", "--worker-env=DRIGS_RUN_AS=agent").stderr)
+        ann.wait_for_state(job, "COMPLETED")
+        a.drigs("machine", "check", "--dir", f"/var/{path.parent.relative_to(a.disk)}")
+
     def test_a_crashing_program_is_undone_and_a_good_one_reaches_a_machine_that_was_off(self):
         a = self.network.add("a")
         level = int(re.search(r"feature level (\d+)", a.drigs("--version").stdout)[1])

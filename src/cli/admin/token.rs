@@ -30,7 +30,8 @@ pub enum TokenAction {
 
 #[derive(Args, Clone, Debug)]
 pub struct CreateArgs {
-    /// User that the token authenticates, and that owns the jobs submitted with it
+    /// User that the token authenticates, and that owns the jobs submitted with it. With --role worker: the only user whose jobs the
+    /// workers get [default for workers: all users]
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
     /// Role that the token grants
@@ -198,10 +199,12 @@ fn grant(args: &CreateArgs) -> Result<Grant, Failure> {
         TokenRole::Viewer => Role::Viewer,
         TokenRole::User => Role::User,
         TokenRole::Admin => Role::Admin,
-        TokenRole::Worker if args.user.is_some() => {
-            return Err(Failure::usage("--user cannot be used with --role worker"));
+        TokenRole::Worker => {
+            return Ok(Grant::Join {
+                uses: args.uses,
+                owner: args.user.as_deref().map(UserName::from),
+            });
         }
-        TokenRole::Worker => return Ok(Grant::Join { uses: args.uses }),
     };
     if args.uses.is_some() {
         return Err(Failure::usage("--uses requires --role worker"));
@@ -221,16 +224,20 @@ pub(super) fn expiry(expires_at: Option<Timestamp>, screen: &Screen<'_>) -> Stri
 }
 
 fn table(tokens: &[TokenView], screen: &Screen<'_>) -> String {
-    let role_and_user = |token: &TokenView| match &token.grant {
-        Grant::Person { user, role } => (role.to_string(), user.to_string()),
-        Grant::Join { uses: None } => (String::from("join"), String::new()),
-        Grant::Join { uses: Some(uses) } => (format!("join ({uses} left)"), String::new()),
-        Grant::Worker { .. } => (String::from("worker"), String::new()),
+    let role = |token: &TokenView| match &token.grant {
+        Grant::Person { role, .. } => role.to_string(),
+        Grant::Join { uses: None, .. } => String::from("join"),
+        Grant::Join { uses: Some(uses), .. } => format!("join ({uses} left)"),
+        Grant::Worker { .. } => String::from("worker"),
+    };
+    let user = |token: &TokenView| match &token.grant {
+        Grant::Person { user, .. } => user.to_string(),
+        grant => grant.worker_owner().map(UserName::to_string).unwrap_or_default(),
     };
     Table::new(tokens)
         .column("~NAME", |token| token.name.as_str())
-        .column("ROLE", |token| role_and_user(token).0)
-        .column("USER", |token| role_and_user(token).1)
+        .column("ROLE", role)
+        .column("USER", user)
         .column("CREATED", |token| screen.time(token.created_at))
         .column("EXPIRES", |token| expiry(token.expires_at, screen))
         .draw(screen)

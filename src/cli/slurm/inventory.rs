@@ -130,6 +130,7 @@ fn is_eligible(worker: &WorkerView, queue: &QueueView, needs: &Needs<'_>) -> boo
         worker.labels.get(key) == Some(value) || (key == "worker" && *value == worker.name)
     };
     queue.queue.limits().allows_worker(&name)
+        && worker.owner.as_ref().is_none_or(|it| it == needs.user.as_str())
         && !needs.draft.exclude.as_ref().is_some_and(|excluded| excluded.contains(&name))
         && needs.requirements.has_features(&worker.labels)
         && labels.iter().all(has_label)

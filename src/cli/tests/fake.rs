@@ -405,6 +405,7 @@ impl Api for Fake {
 
     fn workers(&self, _: Consistency) -> Answer<Vec<WorkerView>> {
         let worker = |id: &str, name: &str, status: &str, reason: Option<&str>| WorkerView {
+            owner: None,
             worker_id: id.to_owned(),
             name: name.to_owned(),
             address: String::from("10.0.0.5"),
@@ -510,10 +511,10 @@ impl Api for Fake {
             expires_at,
         };
         let ann = Grant::Person { user: UserName::from("ann"), role: Role::Viewer };
-        let worker = Grant::Worker { uuid: uuid::Uuid::from_u128(7) };
+        let worker = Grant::Worker { uuid: uuid::Uuid::from_u128(7), owner: None };
         let tokens = vec![
             token("ann-1", ann, None),
-            token("rack", Grant::Join { uses: Some(2) }, Some(before(10))),
+            token("rack", Grant::Join { uses: Some(2), owner: None }, Some(before(10))),
             token("worker-7", worker, Some(Timestamp(NOW.0 + 600_000))),
         ];
         self.answer(String::from("tokens"), tokens)

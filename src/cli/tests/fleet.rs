@@ -571,13 +571,6 @@ fn tokens() {
         "#]],
     );
     check(
-        "token create --role worker --user ann",
-        expect![[r#"
-            ! drigs: --user cannot be used with --role worker
-            exit 2
-        "#]],
-    );
-    check(
         "token create --user ann --uses 2",
         expect![[r#"
             ! drigs: --uses requires --role worker

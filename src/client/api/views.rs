@@ -205,6 +205,9 @@ pub struct WorkerView {
     /// `None` if the worker is not connected to the answering controller, or either is too old to report it.
     #[serde(skip)]
     pub host: Option<drigs_core::model::HostStatus>,
+    /// The only user whose jobs the worker takes, if it is personal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

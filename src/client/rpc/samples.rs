@@ -33,8 +33,8 @@ fn map(key: &str, value: &str) -> BTreeMap<String, String> {
 pub fn tokens() -> Vec<TokenView> {
     let grants = [
         Grant::Person { user: UserName::from("ann"), role: Role::Viewer },
-        Grant::Join { uses: Some(3) },
-        Grant::Worker { uuid: Uuid::from_u128(7) },
+        Grant::Join { uses: Some(3), owner: None },
+        Grant::Worker { uuid: Uuid::from_u128(7), owner: None },
     ];
     let view = |grant| TokenView {
         name: TokenName::from("one"),
@@ -48,7 +48,7 @@ pub fn tokens() -> Vec<TokenView> {
 /// Returns one token change of each kind: create, revoke and enrol.
 pub fn token_changes() -> [TokenChange; 3] {
     let (name, hash) = (TokenName::from("rack"), TokenHash::of("secret"));
-    let grant = Grant::Join { uses: None };
+    let grant = Grant::Join { uses: None, owner: None };
     let lifetime = Some(Millis::from_hours(1));
     [
         TokenChange::Create { name: name.clone(), hash, grant, lifetime },
@@ -315,6 +315,7 @@ pub fn chunk(offset: u64, text: &str) -> LogChunk {
 
 pub fn worker() -> WorkerView {
     WorkerView {
+        owner: None,
         worker_id: "w1".into(),
         name: "gpu-1".into(),
         address: "10.0.0.9".into(),
@@ -583,6 +584,7 @@ pub fn registration() -> RegisterWorker {
         topology: "NV2".parse().ok(),
         leaves_at: Some(Timestamp(8)),
         capabilities: Capabilities::ALL,
+        tenancy: Default::default(),
     }
 }
 

@@ -9,7 +9,7 @@ use crate::api::LogRequest;
 use drigs_core::model::{
     Assignments, AttemptId, AttemptReport, Bytes, Epoch, Gpu, GpuRules, GpuUsage, HostPaths,
     HostStatus, IndexSet, Isolation, LostAfter, Metrics, Millis, MissingPaths, Problem, Removal,
-    RenewalReport, Results, UserName, WorkerId,
+    RenewalReport, Results, Tenancy, UserName, WorkerId,
 };
 /// A worker's registration, as stored in the Raft log.
 pub use drigs_core::state::RegisterWorker;
@@ -180,4 +180,7 @@ pub struct Welcome {
     /// See [`Settings::retention`](drigs_core::model::Settings::retention). Older controllers do not send it.
     #[serde(default)]
     pub retention: Option<Millis>,
+    /// Whose jobs the controllers give the worker.
+    #[serde(default)]
+    pub tenancy: Tenancy,
 }

@@ -174,7 +174,7 @@ impl Admission {
                 Subject::Client(Caller::Person { token, user, role })
             }
             Identity::Job(job) => Subject::Client(Caller::Job(job)),
-            Identity::Token(_, Grant::Worker { uuid }) => Subject::Worker(uuid),
+            Identity::Token(_, Grant::Worker { uuid, .. }) => Subject::Worker(uuid),
             Identity::Token(name, Grant::Join { .. }) => return Err(not_a_user_token(&name)),
         };
         let (audit, raft) = (self.audit.clone(), self.raft.clone());
@@ -374,7 +374,7 @@ fn worker_principal(identity: Identity) -> Result<WorkerPrincipal, ApiError> {
             let message = "the token belongs to a job; workers need a join token from `drigs token create --role worker`";
             Err(ApiError::new(ErrorKind::Denied, message))
         }
-        Identity::Token(_, Grant::Worker { uuid }) => Ok(WorkerPrincipal::Worker(uuid)),
+        Identity::Token(_, Grant::Worker { uuid, .. }) => Ok(WorkerPrincipal::Worker(uuid)),
         Identity::Token(name, Grant::Join { .. }) => Ok(WorkerPrincipal::Joining(name)),
         Identity::Token(name, Grant::Person { .. }) => {
             let message = format!(

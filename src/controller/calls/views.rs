@@ -15,8 +15,8 @@ use drigs_client::api::{
 };
 use drigs_core::model::{
     Attempt, Bytes, Collect as _, Deadline, Ending, Gpu, GpuHealth, GpuUsage, Job, JobId, JobSpec,
-    Link, Millis, Mode, Sweep, Task, TaskId, TaskState, TaskStatus, Timestamp, Token, TokenName,
-    VramGuard, Worker, WorkerId,
+    Link, Millis, Mode, Sweep, Task, TaskId, TaskState, TaskStatus, Tenancy, Timestamp, Token,
+    TokenName, VramGuard, Worker, WorkerId,
     submit_context::{SUBMIT_DIR, display_command},
 };
 use drigs_core::scheduler::{MeasuredVram, Reasons, View};
@@ -326,7 +326,12 @@ pub fn worker(
     if let Some(trouble) = leases.and_then(|leases| leases.readings.gpu_trouble(id)) {
         reason = Some(reason.map_or(trouble.to_owned(), |reason| format!("{reason}; {trouble}")));
     }
+    if row.tenancy == Tenancy::Unclaimed {
+        let note = Tenancy::UNCLAIMED;
+        reason = Some(reason.map_or(note.to_owned(), |reason| format!("{reason}; {note}")));
+    }
     WorkerView {
+        owner: row.tenancy.owner().map(ToString::to_string),
         worker_id: id.to_string(),
         name: row.name.to_string(),
         address: live.as_ref().map_or_else(|| row.address.clone(), |live| live.peer.clone()),

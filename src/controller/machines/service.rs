@@ -197,7 +197,7 @@ impl MachineHandler for MachineService {
         join: MachineJoin,
     ) -> Result<MachineJoined, ApiError> {
         let token = caller.token.as_deref();
-        let Identity::Token(by, Grant::Join { uses }) =
+        let Identity::Token(by, Grant::Join { uses, .. }) =
             self.admission.identify(token, caller.peer).await?
         else {
             return Err(denied("joining needs a line from `drigs cluster invite`"));

@@ -183,6 +183,9 @@ pub struct Worker {
     pub running: u64,
     pub labels: BTreeMap<String, String>,
     pub ephemeral: bool,
+    /// The only user whose jobs the worker takes, if it is personal.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
     #[schema(format = DateTime)]
     pub registered_at: String,
     #[schema(format = DateTime)]
@@ -405,6 +408,7 @@ impl Worker {
             running: view.running,
             labels: view.labels,
             ephemeral: view.ephemeral,
+            owner: view.owner,
             registered_at: timestamp(view.registered_at),
             last_heartbeat: timestamp(Timestamp(now.0.saturating_sub(heartbeat_age))),
             devices,

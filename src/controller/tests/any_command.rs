@@ -122,6 +122,7 @@ fn registration() -> impl Strategy<Value = Command> {
                 topology: None,
                 leaves_at: None,
                 capabilities: Capabilities::NONE,
+                tenancy: Default::default(),
             })
         },
     )
@@ -238,7 +239,7 @@ fn token() -> impl Strategy<Value = Command> {
         .prop_map(|(name, hash, uses, lifetime)| TokenChange::Create {
             name,
             hash,
-            grant: Grant::Join { uses },
+            grant: Grant::Join { uses, owner: None },
             lifetime: lifetime.map(Millis),
         });
     let enrolled = (name(), 1u128..5, hash()).prop_map(|(by, worker, hash)| TokenChange::Enrol {
@@ -419,7 +420,7 @@ fn explain_and_assign(world: &World) {
     for (id, job) in state.jobs.iter() {
         scheduler::explain(&mut planner, state, &view, *id, None).unwrap();
         drop((
-            scheduler::infeasible(state, &job.spec),
+            scheduler::infeasible(state, &job.user, &job.spec),
             scheduler::beyond_quota(state, &job.user, &job.spec),
         ));
     }

@@ -128,6 +128,7 @@ impl TestNode {
             topology: None,
             leaves_at: None,
             capabilities: Capabilities::ALL,
+            tenancy: Default::default(),
         };
         self.run(Command::RegisterWorker(registration)).await;
     }

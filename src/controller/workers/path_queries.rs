@@ -126,9 +126,9 @@ impl PathQueries {
         }
         let answers = self.answers(raft, &question, send).await;
         let Some(id) = &question.directory else {
-            return raft.read(|state| by_paths(state, spec, &answers));
+            return raft.read(|state| by_paths(state, user, spec, &answers));
         };
-        let choice = raft.read(|state| directory::choose(state, spec, id, &answers));
+        let choice = raft.read(|state| directory::choose(state, user, spec, id, &answers));
         // Away from the submitter's directory, that shell's PATH would hide the worker's own programs, such as a notebook's Python.
         let is_away = choice.workers.is_empty() && !id.allows_copies;
         let shell = ShellVariables::of(&spec.env).filter(|_| choice.is_known);
@@ -137,7 +137,7 @@ impl PathQueries {
             None => spec.env.remove(SHELL_VARIABLES),
         };
         if choice.workers.is_empty() {
-            let preference = raft.read(|state| by_paths(state, spec, &answers));
+            let preference = raft.read(|state| by_paths(state, user, spec, &answers));
             return Preference { warning: choice.warning, ..preference };
         }
         spec.env.insert(NEEDS_DIRECTORY.to_owned(), String::new());
@@ -152,7 +152,9 @@ impl PathQueries {
         question: &Question,
         send: SendFn<'_>,
     ) -> BTreeMap<WorkerId, PathAnswer> {
-        let reports = self.ask(question, &|| raft.read(connected_workers), send).await;
+        let reports = self
+            .ask(question, &|| raft.read(|state| workers_for(state, &question.user)), send)
+            .await;
         let answer = |it: PathReport| PathAnswer {
             missing: it.missing.unwrap_or(EVERYTHING),
             directory: it.directory,
@@ -164,7 +166,8 @@ impl PathQueries {
     pub async fn accounts(&self, raft: &Raft, user: &UserName, send: SendFn<'_>) -> Vec<String> {
         let question =
             Question { user: user.clone(), paths: HostPaths::default(), directory: None };
-        let reports = self.ask(&question, &|| raft.read(connected_workers), send).await;
+        let reports =
+            self.ask(&question, &|| raft.read(|state| workers_for(state, user)), send).await;
         let found = reports.iter().filter(|(_, it)| it.has_account);
         raft.read(|state| {
             found.filter_map(|(id, _)| Some(state.workers.get(id)?.name.to_string())).collect()
@@ -260,17 +263,28 @@ impl Recent {
 }
 
 /// Prefers the workers that lack the fewest paths.
-fn by_paths(state: &State, spec: &JobSpec, answers: &BTreeMap<WorkerId, PathAnswer>) -> Preference {
+fn by_paths(
+    state: &State,
+    user: &UserName,
+    spec: &JobSpec,
+    answers: &BTreeMap<WorkerId, PathAnswer>,
+) -> Preference {
     let lacks = |id: WorkerId| (id, answers.get(&id).map_or(EVERYTHING, |it| it.missing));
-    let missing = connected_workers(state).into_iter().map(lacks).into_map();
+    let missing = workers_for(state, user).into_iter().map(lacks).into_map();
     let mut essential = missing.clone();
     essential.values_mut().for_each(|it| it.cached_datasets = 0);
-    let [preferred, fallback] = [&missing, &essential].map(|it| preferred_workers(state, spec, it));
+    let [preferred, fallback] =
+        [&missing, &essential].map(|it| preferred_workers(state, user, spec, it));
     Preference { fallback: (fallback != preferred).then_some(fallback), preferred, warning: None }
 }
 
-fn connected_workers(state: &State) -> Vec<WorkerId> {
-    state.workers.iter().filter(|(_, worker)| worker.is_connected()).map(|(id, _)| *id).collect()
+/// Returns the connected workers that may learn the paths in the user's jobs.
+fn workers_for(state: &State, user: &UserName) -> Vec<WorkerId> {
+    let workers = state.workers.iter();
+    workers
+        .filter(|(_, it)| it.is_connected() && it.tenancy.admits(user))
+        .map(|(id, _)| *id)
+        .collect()
 }
 
 #[cfg(test)]

@@ -105,6 +105,7 @@ pub use self::machines::cuda::{CudaCode, CudaVersion};
 pub use self::machines::gpu::{ComputeCapability, Gpu, GpuHealth, GpuUsage, VramGuard};
 pub use self::machines::gpu::{ForeignProgram, GpuRules};
 pub use self::machines::gpu_set::GpuSet;
+pub use self::machines::tenancy::Tenancy;
 pub use self::machines::topology;
 pub use self::machines::worker::{HostStatus, Isolation, Link, Mode, Worker};
 pub use self::values::encoding::is_default;

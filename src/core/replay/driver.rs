@@ -388,6 +388,7 @@ fn registration((number, machine): (u128, &Machine)) -> RegisterWorker {
         leaves_at: None,
         // A replayed worker reports no stages, so its attempts must not be coordinated.
         capabilities: Capabilities::NONE,
+        tenancy: Default::default(),
     }
 }
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     model::{
         Collect as _, CudaCode, GpuRequest, IndexSet, Job, JobId, JobSpec, MissingPaths, Part,
-        Slice, TaskId, Timestamp, WorkerId, WorkerName,
+        Slice, TaskId, Timestamp, UserName, WorkerId, WorkerName,
     },
     scheduler::{
         View,
@@ -33,7 +33,7 @@ const LACKS_DATA: &str = "not known to have the job's datasets";
 /// Returns the requirements of a submitted job, including the workers that it avoids.
 pub(super) fn job_class(state: &State, id: JobId, job: &Job, now: Timestamp) -> JobClass {
     let (avoided, gpus) = restrictions(state, id, job, now);
-    JobClass { avoided, gpus, user: Some(job.user.clone()), ..JobClass::new(state, &job.spec) }
+    JobClass { avoided, gpus, ..JobClass::new(state, &job.user, &job.spec) }
 }
 
 /// Returns the workers and GPUs that a job avoids. Each step applies only if the job can still run after it. A job that
@@ -174,10 +174,11 @@ pub(super) fn follows_preference(state: &State, id: JobId, job: &Job, now: Times
 /// suitable workers in `missing` are alike.
 pub fn preferred_workers(
     state: &State,
+    user: &UserName,
     spec: &JobSpec,
     missing: &BTreeMap<WorkerId, MissingPaths>,
 ) -> IndexSet {
-    let class = JobClass::new(state, spec);
+    let class = JobClass::new(state, user, spec);
     let is_suitable =
         |id: &WorkerId| state.workers.get(id).is_some_and(|it| class.could_take_part(it));
     let suitable = Vec::from_iter(missing.iter().filter(|(id, _)| is_suitable(id)));
@@ -200,7 +201,7 @@ fn class_without(state: &State, job: &Job, refusers: BTreeSet<WorkerName>) -> Jo
     JobClass {
         avoided,
         gpus: GpuFilter { cuda_code, small: None },
-        ..JobClass::new(state, &job.spec)
+        ..JobClass::new(state, &job.user, &job.spec)
     }
 }
 

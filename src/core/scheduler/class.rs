@@ -8,7 +8,7 @@ use std::{
 
 use crate::model::{
     Backend, Bytes, Capabilities, CudaVersion, Gpu, JobSpec, Layout, NodeRequirements, Request,
-    UserName, Worker, WorkerId, WorkerName, is_default,
+    Tenancy, UserName, Worker, WorkerId, WorkerName, is_default,
 };
 use crate::{
     scheduler::{gpu_choice::GpuFilter, lending::Borrowing},
@@ -49,7 +49,7 @@ pub(super) struct JobClass {
     pub requirements: NodeRequirements,
     pub min_cuda: Option<CudaVersion>,
     pub borrowing: Borrowing,
-    /// The job's owner. A cached class has one only if some worker is [full for](super::View::full_for) that user.
+    /// The job's owner. A cached class has one only if that user owns a worker, or some worker is [full for](super::View::full_for) them.
     pub user: Option<UserName>,
 }
 
@@ -112,7 +112,7 @@ impl ClassId {
 
 impl JobClass {
     /// Returns a class that avoids no worker. For a submitted job, use [`job_class`](super::avoidance::job_class).
-    pub fn new(state: &State, spec: &JobSpec) -> Self {
+    pub fn new(state: &State, user: &UserName, spec: &JobSpec) -> Self {
         let requirements = spec.batch().nodes.clone();
         let NodeRequirements { exclusive, all_memory, .. } = requirements;
         JobClass {
@@ -129,7 +129,7 @@ impl JobClass {
             gpus: GpuFilter::default(),
             min_cuda: spec.required_cuda(),
             borrowing: Borrowing::new(spec),
-            user: None,
+            user: Some(user.clone()),
         }
     }
 
@@ -192,8 +192,24 @@ impl JobClass {
         self.min_cuda.filter(|min| CudaVersion::of_worker(&worker.labels) < Some(*min))
     }
 
-    /// Returns the reason why the job's queue, its list of required workers, its `--exclude` or its [`Avoided`] list rules out the worker, if one does.
+    /// Returns the reason why a personal worker does not take the job, if it does not.
+    pub fn personal(&self, worker: &Worker) -> Option<&'static str> {
+        match &worker.tenancy {
+            Tenancy::Shared => None,
+            Tenancy::Owned(owner) if self.user.as_ref() == Some(owner) => None,
+            Tenancy::Owned(_) => {
+                Some("personal, and takes only the jobs of its owner, whom `drigs workers` shows")
+            }
+            Tenancy::Unclaimed => Some(Tenancy::UNCLAIMED),
+        }
+    }
+
+    /// Returns the reason why the worker's owner, or the job's queue, its list of required workers, its `--exclude` or its [`Avoided`]
+    /// list rules out the worker, if one does.
     pub fn exclusion(&self, worker: &Worker) -> Option<&'static str> {
+        if let Some(reason) = self.personal(worker) {
+            return Some(reason);
+        }
         if !self.queue_workers.is_empty() && !self.queue_workers.contains(&worker.name) {
             return Some("excluded by the worker list of the job's queue");
         }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     model::{
         Collect as _, DirectoryId, DirectoryMatch, IndexSet, Job, JobId, JobSpec, MissingPaths,
-        WorkerId,
+        UserName, WorkerId,
     },
     scheduler::{class::JobClass, format::names, infeasible::infeasible_class},
     state::State,
@@ -40,6 +40,7 @@ const REMEDY: &str =
 /// Chooses the workers that have the submitter's directory, unless the job could never run on those.
 pub fn choose(
     state: &State,
+    user: &UserName,
     spec: &JobSpec,
     id: &DirectoryId,
     answers: &Answers,
@@ -55,7 +56,7 @@ pub fn choose(
     if id.allows_copies {
         return DirectoryChoice { is_known, ..DirectoryChoice::default() };
     }
-    let choice = Choice { state, class: JobClass::new(state, spec), answers };
+    let choice = Choice { state, class: JobClass::new(state, user, spec), answers };
     let suitable = state.workers.keys().copied().filter(|it| choice.suits(*it)).into_set();
     // A job cannot run without the datasets that are directories on workers.
     let with_data = choice.best(&answers.keys().copied().into_set(), |it| it.dataset_paths);

@@ -108,8 +108,11 @@ impl Forecast {
                 let gpus = eligible_gpus(class, worker);
                 gpus.is_some_and(|gpus| gpus.len() >= class.request.gpus.count as usize)
             };
-            let suitable =
-                latest.iter().rev().map(|job| JobClass::new(state, &job.spec)).filter(suits);
+            let suitable = latest
+                .iter()
+                .rev()
+                .map(|job| JobClass::new(state, &job.user, &job.spec))
+                .filter(suits);
             split_rollouts(placed.chain(suitable.map(|class| Demand::new(&class.request))))
         });
         let rollouts = rollouts.collect();

@@ -52,7 +52,8 @@ impl ClassCache {
     /// Returns the id of the job's class, which all jobs with identical requirements share. Adds the class if it is new.
     pub fn intern(&mut self, state: &State, id: JobId, job: &Job, view: &View) -> ClassId {
         let (spec, (avoided, gpus)) = (&*job.spec, restrictions(state, id, job, view.now));
-        let user = view.full_for.contains_key(&job.user).then(|| job.user.clone());
+        let user_matters = view.full_for.contains_key(&job.user) || state.owns_worker(&job.user);
+        let user = user_matters.then(|| job.user.clone());
         let mut class_id = ClassId::new(state, spec, &avoided, &gpus);
         while self.0.get(&class_id).is_some_and(|hosts| {
             (&hosts.class.gpus, &hosts.class.user) != (&gpus, &user)
@@ -61,7 +62,7 @@ impl ClassCache {
             class_id = class_id.next();
         }
         self.0.entry(class_id).or_insert_with(|| {
-            Hosts::new(JobClass { avoided, gpus, user, ..JobClass::new(state, spec) })
+            Hosts::new(JobClass { avoided, gpus, user, ..JobClass::new(state, &job.user, spec) })
         });
         class_id
     }

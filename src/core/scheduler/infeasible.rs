@@ -19,13 +19,13 @@ use crate::{
 
 /// Returns why the registered workers could not run the job even if idle and healthy. Returns `None` if they could, or if no
 /// worker is registered.
-pub fn infeasible(state: &State, spec: &JobSpec) -> Option<String> {
-    infeasible_class(state, &JobClass::new(state, spec))
+pub fn infeasible(state: &State, user: &UserName, spec: &JobSpec) -> Option<String> {
+    infeasible_class(state, &JobClass::new(state, user, spec))
 }
 
 /// Returns a message if the job alone exceeds the GPU quota of its queue or user.
 pub fn beyond_quota(state: &State, user: &UserName, spec: &JobSpec) -> Option<String> {
-    let requested = JobClass::new(state, spec).total_gpus();
+    let requested = JobClass::new(state, user, spec).total_gpus();
     let (owner, max) = match gpu_quotas(state, &spec.queue, user) {
         [Some(max), _] if requested > max => (format!("queue `{}`", spec.queue), max),
         [_, Some(max)] if requested > max => (format!("user `{user}`"), max),
@@ -74,14 +74,29 @@ pub(super) fn infeasible_class(state: &State, class: &JobClass) -> Option<String
     })
 }
 
-/// Returns a message suffix such as "(the job's queue and --exclude allow 2 of 5 workers)". It is empty if they allow all workers
-/// or none.
+/// Returns a message suffix such as "(the job's queue and --exclude allow 2 of 5 workers)", and another for the personal workers
+/// that do not take the job. It is empty if the job may use all workers or none.
 fn restriction(state: &State, class: &JobClass) -> String {
-    let all = state.workers.values().count();
-    match state.workers.values().filter(|it| class.exclusion(it).is_none()).count() {
-        allowed if allowed == 0 || allowed == all => String::new(),
-        allowed => format!(" (the job's queue and --exclude allow {allowed} of {all} workers)"),
+    let workers = || state.workers.values();
+    let (all, allowed) =
+        (workers().count(), workers().filter(|it| class.exclusion(it).is_none()).count());
+    if allowed == 0 {
+        return String::new();
     }
+    let personal = Vec::from_iter(workers().filter_map(|it| Some((&it.name, class.personal(it)?))));
+    let mut text = match all - personal.len() {
+        open if open == allowed => String::new(),
+        open => format!(" (the job's queue and --exclude allow {allowed} of {open} workers)"),
+    };
+    match &personal[..] {
+        [] => {}
+        [(name, reason)] => text += &format!(" ({name} is {reason})"),
+        more => {
+            text +=
+                &format!(" ({} workers are personal, and take only their owners' jobs)", more.len())
+        }
+    }
+    text
 }
 
 /// Whether the job may spread its GPUs over several workers (`--nodes any`), and would fit that way if they were idle. The

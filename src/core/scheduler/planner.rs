@@ -40,6 +40,8 @@ pub struct Planner {
     classes_in_use: usize,
     /// Whether the cluster had a [small](small_size) GPU in the last round. The class of any job can then depend on the workers.
     had_small_gpus: bool,
+    /// The users who own a worker. Their jobs have classes of their own.
+    worker_owners: Vec<UserName>,
     /// The pauses that the classes of the waiting jobs reflect.
     pauses: BTreeSet<Pause>,
     /// Allocated resources per queue and user. Present only with fair sharing, quotas or guarantees.
@@ -98,6 +100,7 @@ impl Planner {
         self.fleet.save_view(view);
         self.pauses = state.counters.streaks.pauses().into_set();
         self.had_small_gpus = small_size(state).is_some();
+        self.worker_owners = state.worker_owners().cloned().collect();
         for id in state.workers.keys() {
             self.fleet.reload(state, view, *id, Change::Config);
         }
@@ -172,6 +175,7 @@ impl Planner {
                 .iter()
                 .map(workers_of)
                 .eq(view.full_for.iter().map(workers_of))
+            && state.worker_owners().eq(&self.worker_owners)
             && !is_stale
             && !self.classes.is_full(self.classes_in_use);
         let touched: Option<Vec<Touched>> = touched.filter(|_| is_valid).map(Iterator::collect);

@@ -35,7 +35,8 @@ pub fn permitted(state: &State, id: JobId, worker: WorkerId) -> Option<&Job> {
     let (job, row) = (state.jobs.get(&id)?, state.workers.get(&worker)?);
     let waits =
         job.hold.is_none() && (!job.queued.is_empty() || state.requeued_of(id).next().is_some());
-    let may_get = || waits && row.is_ready() && JobClass::new(state, &job.spec).admits(row);
+    let may_get =
+        || waits && row.is_ready() && JobClass::new(state, &job.user, &job.spec).admits(row);
     (is_useful(&job.spec) && (has_task(state, id, worker) || may_get())).then_some(job)
 }
 

@@ -22,6 +22,7 @@ mod prefetch;
 mod projects;
 mod protection;
 mod skipping;
+mod tenancy;
 mod updates;
 mod vram;
 
@@ -100,7 +101,7 @@ impl Fixture {
             ["reasons"] => self.reasons(),
             ["infeasible", job] => {
                 let job = self.world.state.jobs.get(&job.parse().unwrap()).unwrap();
-                let why = infeasible(&self.world.state, &job.spec);
+                let why = infeasible(&self.world.state, &job.user, &job.spec);
                 why.unwrap_or_else(|| String::from("feasible")) + "\n"
             }
             _ => self.change_view(&words).map_or_else(|| self.world.run(line), |()| String::new()),

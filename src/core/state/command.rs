@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::level::FLOOR;
+use crate::level::{FLOOR, PRIVACY_LEVEL};
 use crate::model::{
     AttemptId, AttemptStage, Backend, BlobChange, Bytes, Capabilities, DatasetChange, Ending,
     Epoch, Gpu, IdempotencyKey, IndexSet, JobId, JobSpec, JobUpdate, LabChange, MilliCpus, Millis,
     NotifyChange, Placement, Queue, QueueName, RuleChange, SecretChange, Silence, StateSet, TaskId,
-    Timestamp, TokenChange, UserName, WorkerId, WorkerName, topology::Topology,
+    Tenancy, Timestamp, TokenChange, UserName, WorkerId, WorkerName, topology::Topology,
 };
 
 /// One Raft log entry: commands that were proposed together. The proposer's leadership is checked once for all of them.
@@ -329,6 +329,9 @@ pub struct RegisterWorker {
     /// The optional features that the worker's version supports.
     #[serde(default)]
     pub capabilities: Capabilities,
+    /// Whose jobs the worker agrees to take. Its token can restrict that further.
+    #[serde(default, skip_serializing_if = "crate::model::is_default")]
+    pub tenancy: Tenancy,
 }
 
 impl Command {
@@ -343,6 +346,12 @@ impl Command {
             Command::Once { command, .. } => command.level(),
             Command::Keyed { commands, .. } => {
                 commands.iter().map(Command::level).fold(FLOOR, u32::max)
+            }
+            Command::RegisterWorker(it) if it.tenancy != Tenancy::Shared => PRIVACY_LEVEL,
+            Command::ChangeTokens(TokenChange::Create { grant, .. })
+                if grant.worker_owner().is_some() =>
+            {
+                PRIVACY_LEVEL
             }
             _ => FLOOR,
         }

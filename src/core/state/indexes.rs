@@ -53,6 +53,7 @@ pub(super) struct Indexes {
     pub gpu_hosts: BTreeMap<GpuUuid, BTreeSet<WorkerId>>,
     /// For each size of VRAM, the workers that have such a GPU.
     pub gpu_sizes: BTreeMap<Bytes, BTreeSet<WorkerId>>,
+    pub owned_workers: BTreeMap<UserName, BTreeSet<WorkerId>>,
     /// Active attempts that are being stopped.
     pub stopping: BTreeSet<AttemptId>,
     /// Active attempts that have a lender, and have not begun their command.
@@ -127,6 +128,9 @@ impl Indexes {
     pub fn add_worker(&mut self, id: WorkerId, worker: &Worker) {
         self.names.insert(worker.name.clone(), id);
         self.uuids.insert(worker.uuid, id);
+        if let Some(owner) = worker.tenancy.owner() {
+            toggle_in(&mut self.owned_workers, owner.clone(), id, true);
+        }
         for gpu in &worker.gpus {
             self.gpu_hosts.entry(gpu.uuid.clone()).or_default().insert(id);
             self.gpu_sizes.entry(gpu.memory).or_default().insert(id);
@@ -136,6 +140,9 @@ impl Indexes {
     pub fn remove_worker(&mut self, id: WorkerId, worker: &Worker) {
         self.names.remove(&worker.name);
         self.uuids.remove(&worker.uuid);
+        if let Some(owner) = worker.tenancy.owner() {
+            toggle_in(&mut self.owned_workers, owner.clone(), id, false);
+        }
         for gpu in &worker.gpus {
             toggle_in(&mut self.gpu_hosts, gpu.uuid.clone(), id, false);
             toggle_in(&mut self.gpu_sizes, gpu.memory, id, false);

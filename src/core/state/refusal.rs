@@ -128,6 +128,14 @@ pub enum Conflict {
         "a user can have {per_user} dataset versions, and a cluster {names} versions and former names; remove some with `drigs dataset delete`"
     )]
     TooManyDatasets { per_user: usize, names: usize },
+    #[error(
+        "this worker's token is only for the jobs of {owner}, but its --owner (DRIGS_OWNER) is {named}; correct that, or join with an empty data directory and a token from `drigs token create --role worker --user {named}`"
+    )]
+    OtherOwner { owner: UserName, named: UserName },
+    #[error(
+        "the join token is only for workers of {user}, and the cluster knows this worker as {worker}, which is not one; join with an empty data directory"
+    )]
+    NotOwnWorker { worker: WorkerName, user: UserName },
     #[error("another node of the job has committed its files meanwhile")]
     StaleSnapshot,
 }

@@ -25,6 +25,7 @@ mod scale;
 mod shares;
 mod sleep;
 mod stages;
+mod tenancy;
 mod time;
 mod tokens;
 mod updates;

@@ -114,6 +114,7 @@ pub async fn run(layout: Layout) -> anyhow::Result<()> {
 /// Checks that this program can read the machine's files and join its running cluster. Every agent runs this before a trial.
 pub async fn check(layout: Layout) -> anyhow::Result<()> {
     let mut agent = Agent::load(layout)?;
+    crate::tenancy::check_choice(&agent.settings)?;
     agent.pin_worker()?;
     let (report, client) = (agent.report()?, &agent.cluster.machines);
     let level = client.on_any(|at| client.report(at, &report)).await?.feature_level;

@@ -12,6 +12,7 @@ use crate::{
     note,
     process::output,
     records::{Settings, State, Status},
+    tenancy,
 };
 use drigs_client::api::{Api as _, Consistency, TokenView, machines::MachineRole};
 use drigs_client::rpc::account::current_user;
@@ -25,11 +26,10 @@ pub struct Purpose {
     pub rebuilds: bool,
 }
 
-/// Gives a new cluster its default policies.
+/// Gives a new cluster its default policy.
 pub async fn set_policies(layout: &Layout, mut settings: Settings) -> anyhow::Result<Settings> {
     if std::mem::take(&mut settings.needs_policies) {
         let cluster = Cluster::new(layout, &settings, &load::<State>(&layout.state())?.members)?;
-        output(&mut cluster.drigs(["settings", "set", "--private-jobs", "true"])).await?;
         output(&mut cluster.drigs(["policy", "set", "fair-share"])).await?;
         save(&layout.settings(), &settings, Readers::Owner)?;
     }
@@ -60,11 +60,13 @@ pub async fn report(
         .filter(|_| !is_candidate)
         .chain(&status.fault)
         .for_each(|it| note(format!("warning: {it}")));
-    if !is_root() {
+    if let Some(owner) = tenancy::owner(settings) {
+        note(format!("this machine takes only the jobs of {owner}"));
+    } else if !is_root() {
         let reach =
             if is_candidate { "the keys that control the cluster" } else { "the worker's token" };
         note(format!(
-            "warning: without root, all jobs run as {}. They can read your files, each other's, and {reach}, and can open each other's GPUs",
+            "warning: without root, everyone's jobs run as {}. They can read your files, each other's, and {reach}, and can open each other's GPUs",
             current_user()
         ));
     }
@@ -92,7 +94,7 @@ async fn logins(cluster: &Cluster) -> String {
     let line = |TokenView { name, grant, expires_at, .. }: TokenView| {
         let holder = match grant {
             Grant::Person { user, role } => format!("{user} ({role})"),
-            Grant::Join { uses: Some(0) } | Grant::Worker { .. } => return None,
+            Grant::Join { uses: Some(0), .. } | Grant::Worker { .. } => return None,
             Grant::Join { .. } => String::from("a join line"),
         };
         let end =

@@ -24,7 +24,7 @@ use crate::{
     records::{POLL_INTERVAL, Settings, State, Status, current_status},
     service::{Found, Service},
     services::Services,
-    systemd, termination,
+    systemd, tenancy, termination,
 };
 
 const START_TIMEOUT: Duration = Duration::from_secs(180);
@@ -122,7 +122,12 @@ async fn run(
         options::check_new_ports(&old, &new)?;
     }
     let work = async {
-        let settings = prepare(&layout, changed).await?;
+        let mut settings = prepare(&layout, changed).await?;
+        match known {
+            None => tenancy::set_default(&mut settings),
+            Some(_) if resumes => {}
+            Some(_) => tenancy::check_choice(&settings)?,
+        }
         network::store(&layout, &args.worker_env, &settings)?;
         if !args.no_tools {
             tools::install_missing(&layout, &network::variables(&layout, &settings)).await;

@@ -52,6 +52,9 @@ pub async fn run(args: &mut JoinArgs) -> anyhow::Result<()> {
     let (settings, old) =
         (options::change(settings, &args.machine)?, load::<State>(&layout.state())?);
     new_addresses(&hosts, &settings, &old)?;
+    if args.program.is_some() {
+        crate::tenancy::check_choice(&settings)?;
+    }
     let program = match &args.program {
         Some(file) => Some(add_program(&layout, file, &old).await.with_context(|| {
             format!("nothing was changed, because {} cannot be used", file.display())

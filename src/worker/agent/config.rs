@@ -11,11 +11,13 @@ use std::{
 use anyhow::{Context as _, anyhow, ensure};
 use clap::{ArgAction, Args, Subcommand, builder::BoolishValueParser};
 
+use super::connection::credential;
 use super::driver::gpu_env::GpuIds;
 use super::gpu::{Inventory, guard};
 use crate::data::attempt_dir::{Hooks, Retention};
 use crate::system::{account::RunAs, clock, machine};
 use drigs_client::rpc::{
+    account::current_user,
     connector::Connector,
     join::{self, Audience, JoinString},
     proxy::Proxy,
@@ -24,7 +26,8 @@ use drigs_client::rpc::{
 };
 use drigs_client::telemetry::LogFormat;
 use drigs_core::model::{
-    Bytes, MilliCpus, Millis, Timestamp, WorkerName, tmp_disk, topology::Topology,
+    Bytes, MilliCpus, Millis, Tenancy, Timestamp, UserName, WorkerName, check_user, tmp_disk,
+    topology::Topology,
 };
 
 const DATA_DIR: &str = "drigs-data/worker";
@@ -133,10 +136,16 @@ pub struct WorkerArgs {
           value_parser = BoolishValueParser::new(), visible_alias = "enforce-limits", help_heading = JOBS)]
     pub limits: bool,
     /// Account that jobs run as: same-name (the local user with the submitter's name), per-user (the same, but creates a private
-    /// account for a user without a regular one), agent (the worker's own user), or a user name
-    /// [default: same-name if the worker runs as root, otherwise agent]
+    /// account for a user without a regular one), agent (the worker's own user, for everyone's jobs), or a user name
+    /// [default: same-name if the worker runs as root; otherwise its own user, and it is personal]
     #[arg(long, env = "DRIGS_RUN_AS", value_name = "USER", help_heading = JOBS)]
     pub run_as: Option<String>,
+    /// Take only the jobs of the user whom the join token or --owner names. It is the default without root, unless --run-as is given
+    #[arg(long, env = "DRIGS_PERSONAL", value_parser = BoolishValueParser::new(), help_heading = JOBS)]
+    pub personal: bool,
+    /// Take only this user's jobs [default for a personal worker: the user of its join token; with the cluster secret, your account's name]
+    #[arg(long, env = "DRIGS_OWNER", value_name = "USER", help_heading = JOBS)]
+    pub owner: Option<String>,
     /// Program to run as the worker's user before each job. The job starts only if the program succeeds
     #[arg(long, env = "DRIGS_PROLOG", value_name = "FILE", help_heading = JOBS)]
     pub prolog: Option<PathBuf>,
@@ -205,6 +214,7 @@ pub struct Config {
     pub output_age: Option<Millis>,
     pub limits: bool,
     pub run_as: RunAs,
+    pub tenancy: Tenancy,
     pub hooks: Hooks,
 }
 
@@ -257,6 +267,7 @@ impl WorkerArgs {
             labels.entry(tmp_disk::LABEL.to_owned()).or_insert_with(|| tmp_disk::text(size));
         }
         Ok(Config {
+            tenancy: self.tenancy(token.as_deref())?,
             token,
             ways: Connector::new(tls, proxy),
             name: WorkerName::new(name),
@@ -299,6 +310,23 @@ impl WorkerArgs {
             },
             data_dir: self.data_dir,
             join: parse_join(controllers.as_deref(), encrypted)?,
+        })
+    }
+
+    fn tenancy(&self, token: Option<&str>) -> anyhow::Result<Tenancy> {
+        if let Some(owner) = &self.owner {
+            check_user(owner).context("--owner")?;
+            return Ok(Tenancy::Owned(UserName::new(owner.as_str())));
+        }
+        // Without root, all jobs share the worker's account.
+        let lacks_root = !rustix::process::geteuid().is_root();
+        Ok(if !(self.personal || lacks_root && self.run_as.is_none()) {
+            Tenancy::Shared
+        } else if credential::has_own_token(&self.data_dir, token) {
+            Tenancy::Unclaimed
+        } else {
+            // A client with the same credentials submits its jobs under this name.
+            Tenancy::Owned(current_user())
         })
     }
 

@@ -56,7 +56,7 @@ use drigs_client::rpc::{
     hub_client::Session,
     session::{ControllerMessage, Hello, RegisterWorker, Report, WorkerMessage},
 };
-use drigs_core::model::{Assignments, CudaVersion, RenewalReport};
+use drigs_core::model::{Assignments, CudaVersion, RenewalReport, Tenancy};
 
 struct Agent {
     config: Arc<Config>,
@@ -242,6 +242,7 @@ impl Agent {
                 topology: config.topology.as_ref().or(snapshot.topology.as_ref()).cloned(),
                 leaves_at: config.leaves_at,
                 capabilities: self.runner.starter.builder.capabilities(),
+                tenancy: config.tenancy.clone(),
             },
             incarnation: self.incarnation,
             cluster_id: identity.cluster_id.clone(),
@@ -260,6 +261,16 @@ impl Agent {
     ) -> anyhow::Result<SessionEnd> {
         let Session { outbound, mut inbound } = stream;
         info!(worker = %welcome.worker, cluster = welcome.cluster_id, term = welcome.term, "joined the cluster");
+        match &welcome.tenancy {
+            Tenancy::Owned(owner) => info!(%owner, "this worker takes only its owner's jobs"),
+            Tenancy::Unclaimed => warn!(
+                "this worker is personal, but has no owner, so it takes no jobs; restart it with --owner NAME (DRIGS_OWNER)"
+            ),
+            Tenancy::Shared if self.config.tenancy != Tenancy::Shared => warn!(
+                "this personal worker gets everyone's jobs until the upgrade of the controllers is complete"
+            ),
+            Tenancy::Shared => {}
+        }
         // Accept no assignments until the cluster id is on disk. A failed write is retried in the next session.
         let is_new_cluster = self.membership.join(&welcome.cluster_id)?;
         self.renewal.update(self.membership.identity());

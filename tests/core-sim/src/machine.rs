@@ -181,6 +181,7 @@ impl Machine {
             } else {
                 self.capabilities
             },
+            tenancy: Default::default(),
         }
     }
 

@@ -71,7 +71,7 @@ pub async fn invite(args: InviteArgs, session: &mut Session<'_>) -> Result<(), F
     let hash = TokenHash::of(&token);
     // This also fails if the cluster is not managed.
     let permit = client.on_any(|at| client.permit(at, &hash)).await?;
-    let (grant, lifetime) = (Grant::Join { uses }, Some(expires));
+    let (grant, lifetime) = (Grant::Join { uses, owner: None }, Some(expires));
     let create = TokenChange::Create { name: name.clone(), hash, grant, lifetime };
     session.api.change_tokens(create).await?;
     let ca = session.connection()?.connector().tls().map(|tls| tls.ca_certificates());

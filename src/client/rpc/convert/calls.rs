@@ -408,7 +408,7 @@ fn worker_status(status: String, _: &'static str) -> Checked<String> {
 wrapper!(Vec<WorkerView> => WorkerList.workers);
 message!(WorkerView <=> WorkerView {
     worker_id, name, address, status where worker_status, reason, version, gpus, gpus_used, running, labels, ephemeral,
-    heard_ms_ago, confinement, capabilities, node_address, host,
+    heard_ms_ago, confinement, capabilities, node_address, host, owner,
     cpus: milli_cpus,
     cpus_used: milli_cpus_used,
     memory: memory_bytes,

@@ -128,6 +128,7 @@ message!(RegisterWorker <=> command::RegisterWorker in "register_worker." {
     memory: memory_bytes,
     lease: lease_ms,
     leaves_at: leaves_at_ms,
+    tenancy: owner,
 });
 convert!(Topology, String, |topology| topology.to_string(), |text, field| {
     text.parse().or(invalid(field, "not a valid GPU topology"))

@@ -2,11 +2,12 @@
 
 use super::checks::{has_text, is_set, valid_weight};
 use super::wire::{Malformed, Wire, invalid};
-use crate::rpc::proto::{self, rule_change::Kind};
+use crate::rpc::proto::{self, grant, rule_change::Kind};
 use drigs_core::model::{
     AttemptId, AttemptStage, Barrier, EndReason, Ending, Gpu, GpuGrant, GpuHealth, Grant, JobId,
     Placement, PlacementRule, Progress, Queue, Reservation, Role, Room, RuleChange, Rules, Slice,
-    StateSet, StopReason, Tail, TaskId, TaskState, TokenChange, TokenHash, UserName, UserRule,
+    StateSet, StopReason, Tail, TaskId, TaskState, Tenancy, TokenChange, TokenHash, UserName,
+    UserRule,
 };
 use drigs_core::state::Target;
 
@@ -158,8 +159,50 @@ convert!(
 );
 
 enumeration!(Role { Viewer, User, Admin });
-wrapper!(Grant => Grant.kind);
-oneof!(Grant <=> grant::Kind { Person { user, role }, Join { uses }, Worker[uuid] });
+convert!(
+    Grant,
+    proto::Grant,
+    |grant| {
+        let kind = match grant {
+            Grant::Person { user, role } => {
+                grant::Kind::Person(grant::Person { user: user.to_proto(), role: role.to_proto() })
+            }
+            Grant::Join { uses, .. } => grant::Kind::Join(grant::Join { uses: *uses }),
+            Grant::Worker { uuid, .. } => grant::Kind::Worker(uuid.to_proto()),
+        };
+        proto::Grant { kind: Some(kind), owner: grant.worker_owner().map(UserName::to_string) }
+    },
+    |proto::Grant { kind, owner }, _| {
+        let owner = owner.map(UserName::new);
+        Ok(match kind.ok_or(Malformed::Missing("Grant.kind"))? {
+            grant::Kind::Person(grant::Person { user, role }) => Grant::Person {
+                user: Wire::from_proto(user, "Person.user")?,
+                role: Wire::from_proto(role, "Person.role")?,
+            },
+            grant::Kind::Join(grant::Join { uses }) => Grant::Join { uses, owner },
+            grant::Kind::Worker(uuid) => {
+                Grant::Worker { uuid: Wire::from_proto(uuid, "uuid")?, owner }
+            }
+        })
+    }
+);
+impl Wire<Option<String>> for Tenancy {
+    fn to_proto(&self) -> Option<String> {
+        match self {
+            Tenancy::Shared => None,
+            Tenancy::Owned(owner) => Some(owner.to_string()),
+            Tenancy::Unclaimed => Some(String::new()),
+        }
+    }
+
+    fn from_proto(owner: Option<String>, _: &'static str) -> Result<Self, Malformed> {
+        Ok(match owner {
+            None => Tenancy::Shared,
+            Some(owner) if owner.is_empty() => Tenancy::Unclaimed,
+            Some(owner) => Tenancy::Owned(UserName::new(owner)),
+        })
+    }
+}
 wrapper!(TokenChange => TokenChange.kind);
 oneof!(TokenChange <=> token_change::Kind {
     Create { name, hash, grant, lifetime: lifetime_ms },

@@ -115,6 +115,7 @@ convert!(
 message!(Welcome <=> Welcome in "welcome." {
     worker, epoch, cluster_id, term, controllers, lost_after, protection, removed_users, gpus, maintenance,
     retention: retention_ms,
+    tenancy: owner,
     // A lease of zero would stop every job at once.
     lease: lease_ms where is_set,
 });

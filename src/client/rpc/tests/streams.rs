@@ -232,6 +232,7 @@ async fn session_messages_round_trip() {
 
     let answers = [
         ControllerMessage::Welcome(Welcome {
+            tenancy: drigs_core::model::Tenancy::Unclaimed,
             protection: true,
             removed_users: Default::default(),
             gpus: Default::default(),

@@ -122,7 +122,7 @@ impl Changes {
         let tasks = spec.indices().len();
         let infeasible = self.replica.raft.read(|state| {
             let beyond_quota = || scheduler::beyond_quota(state, &user, &spec);
-            scheduler::infeasible(state, &spec).or_else(beyond_quota)
+            scheduler::infeasible(state, &user, &spec).or_else(beyond_quota)
         });
         if let (true, Some(why)) = (strict, &infeasible) {
             return Err(invalid(format!("job not submitted, because it could never start: {why}"))

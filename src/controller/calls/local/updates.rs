@@ -25,7 +25,7 @@ pub(super) async fn update_job(
         let spec = update.apply_to(&job.spec).map_err(invalid)?;
         spec.check().map_err(invalid)?;
         let beyond_quota = || scheduler::beyond_quota(state, &job.user, &spec);
-        let infeasible = scheduler::infeasible(state, &spec).or_else(beyond_quota);
+        let infeasible = scheduler::infeasible(state, &job.user, &spec).or_else(beyond_quota);
         let unknown = update.exclude.as_ref().and_then(|_| exclude_warning(state, &spec));
         let is_longer = job.spec.time_limit.is_some_and(|old| spec.time_limit.is_none_or(|new| new > old));
         let may_give_way = |attempt: &Attempt| {

@@ -64,6 +64,7 @@ impl Cluster {
                 topology: it.topology,
                 leaves_at: it.leaves_at,
                 capabilities: it.capabilities,
+                tenancy: Default::default(),
             };
             self.world.apply(Command::RegisterWorker(registration)).unwrap();
         }

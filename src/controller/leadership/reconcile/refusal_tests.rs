@@ -130,7 +130,8 @@ impl Cluster {
             ..MissingPaths::default()
         });
         let missing = state.workers.keys().copied().zip(missing).collect();
-        submission.preferred = preferred_workers(state, &submission.spec, &missing);
+        submission.preferred =
+            preferred_workers(state, &submission.user, &submission.spec, &missing);
         self.world.apply(Command::SubmitJob(submission)).unwrap();
     }
 

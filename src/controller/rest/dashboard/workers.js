@@ -26,8 +26,8 @@ export function draw(workers, _, refresh) {
 }
 
 function row(worker, hasVersions, refresh) {
-  const { name, hostname, condition: state, reason, version, labels, ephemeral, running } = worker;
-  const marks = [hostname !== name && hostname, ...Object.entries(labels ?? {}).map(([label, value]) => `${label}=${value}`), ephemeral && "ephemeral", hasVersions && `version ${version}`];
+  const { name, hostname, condition: state, reason, version, labels, ephemeral, owner, running } = worker;
+  const marks = [hostname !== name && hostname, ...Object.entries(labels ?? {}).map(([label, value]) => `${label}=${value}`), ephemeral && "ephemeral", owner && `only for ${owner}`, hasVersions && `version ${version}`];
   const used = (part, whole, text, label) => (whole ? [text, meter(part, whole, label)] : "–");
   return h("tr", { key: name },
     h("td.name", {}, rowLink(place("gpus", { worker: name }), name), h("span.under", {}, marks.filter(Boolean).join(" · ")),

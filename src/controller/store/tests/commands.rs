@@ -115,12 +115,13 @@ fn register(number: u64) -> Command {
         topology: None,
         leaves_at: None,
         capabilities: Capabilities::NONE,
+        tenancy: Default::default(),
     })
 }
 
 fn token(number: u32, create: bool) -> Command {
     let name = TokenName::new(format!("token-{number}"));
-    let grant = Grant::Join { uses: Some(number) };
+    let grant = Grant::Join { uses: Some(number), owner: None };
     Command::ChangeTokens(match create {
         true => TokenChange::Create { name, hash: TokenHash::of("x"), grant, lifetime: None },
         false => TokenChange::Revoke { name },

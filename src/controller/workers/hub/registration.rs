@@ -4,9 +4,9 @@ use super::sessions::Sessions;
 use crate::leadership::{reconcile, term::Term};
 use crate::raft::Raft;
 use drigs_client::rpc::session::{ControllerMessage, Hello, RegisterWorker, Welcome};
-use drigs_core::level::FLOOR_RELEASE;
+use drigs_core::level::{FLOOR_RELEASE, PRIVACY_LEVEL};
 use drigs_core::model::{
-    Capabilities, Timestamp,
+    Capabilities, Tenancy, Timestamp,
     lineage::{Relation, relation},
 };
 use drigs_core::state::{Command, Event, Rejection};
@@ -74,6 +74,16 @@ pub async fn register(
     if protection {
         registration.memory = registration.memory - hello.reserved_memory;
     }
+    if registration.tenancy != Tenancy::Shared && !enforces_tenancy(raft) {
+        if raft.read(|state| state.worker_of(registration.uuid).is_none()) {
+            let reason = format!(
+                "this worker is personal, which needs a cluster at feature level {PRIVACY_LEVEL}: upgrade and start all controllers, without --max-feature-level; or take everyone's jobs with --run-as agent"
+            );
+            return Err(refuse(reason, true));
+        }
+        // During an upgrade, the worker must stay connected for its jobs. It registers again when the level rises.
+        registration.tenancy = Tenancy::Shared;
+    }
     commands.push(Command::RegisterWorker(RegisterWorker { lease, ..registration }));
     let outcomes = term
         .propose(commands)
@@ -93,7 +103,9 @@ pub async fn register(
         .expect("RegisterWorker emits WorkerRegistered");
     let lost_after =
         raft.read(|state| state.workers.get(&worker).map(|row| row.default_lost_after()));
+    let tenancy = raft.read(|state| state.workers.get(&worker).map(|row| row.tenancy.clone()));
     Ok(Welcome {
+        tenancy: tenancy.unwrap_or(Tenancy::Unclaimed),
         worker,
         epoch: hello.registration.epoch,
         cluster_id,
@@ -107,6 +119,10 @@ pub async fn register(
         retention: Some(raft.read(|state| state.settings().retention)),
         removed_users: raft.read(|state| state.counters.removed_users.clone()),
     })
+}
+
+pub fn enforces_tenancy(raft: &Raft) -> bool {
+    raft.read(|state| state.counters.feature_level >= PRIVACY_LEVEL)
 }
 
 /// Checks that a worker may join this cluster, given the id of the cluster that it last belonged to.

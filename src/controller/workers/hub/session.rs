@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use tracing::{info, warn};
 use uuid::Uuid;
 
-use super::registration::ClockOffset;
+use super::registration::{ClockOffset, enforces_tenancy};
 use super::sessions::Sessions;
 use crate::leadership::{reconcile, term::Term};
 use crate::workers::{assignment_limit, deletions};
@@ -17,7 +17,7 @@ use drigs_client::rpc::{
     session::{ControllerMessage, Hello, Report, Welcome, WorkerMessage},
 };
 use drigs_core::model::{
-    AssignmentStamp, Assignments, AttemptId, GpuUsage, IndexSet, TokenName, WorkerId,
+    AssignmentStamp, Assignments, AttemptId, GpuUsage, IndexSet, Tenancy, TokenName, WorkerId,
 };
 use drigs_core::scheduler::preparation;
 use drigs_core::state::Command;
@@ -29,6 +29,8 @@ pub struct Session {
     principal: WorkerPrincipal,
     clock: ClockOffset,
     incarnation: Uuid,
+    /// Whether the worker is personal, but registered at a feature level that could not record that.
+    awaits_tenancy: bool,
     hub: Arc<Sessions>,
     term: Arc<Term>,
     outbound: mpsc::Sender<ControllerMessage>,
@@ -59,6 +61,8 @@ impl Session {
     ) -> Session {
         Session {
             worker: welcome.worker,
+            awaits_tenancy: hello.registration.tenancy != Tenancy::Shared
+                && welcome.tenancy == Tenancy::Shared,
             welcome,
             principal,
             clock,
@@ -219,7 +223,9 @@ impl Session {
         if !self.term.may_act() {
             return true;
         }
-        if !self.send_deleted_jobs().await {
+        if self.awaits_tenancy && enforces_tenancy(self.hub.raft())
+            || !self.send_deleted_jobs().await
+        {
             return false;
         }
         let index = *self.hub.raft().applied().borrow();

@@ -487,8 +487,8 @@ pub fn check_token(name: &TokenName, grant: &Grant) -> Check {
     }
     match grant {
         Grant::Person { user, .. } => check_user(user.as_str()),
-        Grant::Join { uses: Some(0) } => invalid("uses", "must be at least 1"),
-        Grant::Join { .. } => Ok(()),
+        Grant::Join { uses: Some(0), .. } => invalid("uses", "must be at least 1"),
+        Grant::Join { owner, .. } => owner.iter().try_for_each(|it| check_user(it.as_str())),
         Grant::Worker { .. } => invalid(
             "role",
             "a worker's token cannot be created directly, because a worker gets its own token when it joins; create a join token instead",

@@ -30,10 +30,16 @@ pub enum Grant {
     Join {
         /// Number of remaining uses, or `None` for unlimited.
         uses: Option<u32>,
+        /// The only user whose jobs those workers get. `None` makes it a token for all users.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        owner: Option<UserName>,
     },
     /// A token that is valid only for the worker with this UUID.
     Worker {
         uuid: Uuid,
+        /// The `owner` of its join token.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        owner: Option<UserName>,
     },
 }
 
@@ -71,6 +77,16 @@ pub enum TokenChange {
 pub struct TokenHash(blake3::Hash);
 
 const PREFIX: &str = "drigs_";
+
+impl Grant {
+    /// Returns the user to whose jobs a join token or a worker's token is restricted.
+    pub fn worker_owner(&self) -> Option<&UserName> {
+        match self {
+            Grant::Join { owner, .. } | Grant::Worker { owner, .. } => owner.as_ref(),
+            Grant::Person { .. } => None,
+        }
+    }
+}
 
 impl Token {
     pub fn is_expired(&self, now: Timestamp) -> bool {

@@ -5,7 +5,7 @@ use uuid::Uuid;
 
 use crate::model::{
     Backend, Bytes, Capabilities, Connection, Epoch, Gpu, GpuUuid, JobSpec, LostAfter, MilliCpus,
-    Millis, Renewers, Slice, Timestamp, WorkerName, is_default, topology::Topology,
+    Millis, Renewers, Slice, Tenancy, Timestamp, WorkerName, is_default, topology::Topology,
 };
 
 /// A registered worker in the replicated state.
@@ -53,6 +53,8 @@ pub struct Worker {
     pub renewers: Renewers,
     #[serde(default, skip_serializing_if = "is_default")]
     pub connection: Connection,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tenancy: Tenancy,
 }
 
 /// The resource isolation that a worker reports for its jobs.

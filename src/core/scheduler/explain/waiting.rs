@@ -47,7 +47,9 @@ impl Waiting<'_> {
                 counted(state.active_of(id), "running task")
             )],
             WaitReason::Backoff => self.backoff(),
-            WaitReason::Infeasible => infeasible(state, &self.job.spec).into_iter().collect(),
+            WaitReason::Infeasible => {
+                infeasible(state, &self.job.user, &self.job.spec).into_iter().collect()
+            }
             WaitReason::NoWorkers if state.workers.is_empty() => {
                 vec![String::from("no worker has joined the cluster")]
             }
@@ -131,7 +133,7 @@ impl Waiting<'_> {
 
     fn quota(&self) -> Vec<String> {
         let (queue, user) = (&self.job.spec.queue, &self.job.user);
-        let requested = JobClass::new(self.state, &self.job.spec).total_gpus();
+        let requested = JobClass::new(self.state, &self.job.user, &self.job.spec).total_gpus();
         let owners = [
             (format!("queue `{queue}`"), self.gpus_held(|job| job.spec.queue == *queue)),
             (format!("user `{user}`"), self.gpus_held(|job| job.user == *user)),
@@ -191,7 +193,7 @@ impl Waiting<'_> {
     }
 
     fn gang_needs(&self) -> Vec<String> {
-        let nodes = JobClass::new(self.state, &self.job.spec).nodes();
+        let nodes = JobClass::new(self.state, &self.job.user, &self.job.spec).nodes();
         let gpus = self.job.spec.request.gpus.count;
         if nodes > 1 {
             vec![format!("the job needs free resources on {nodes} workers at the same time")]

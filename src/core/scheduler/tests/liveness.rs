@@ -94,7 +94,7 @@ proptest! {
             prop_assert!(turn < 1000, "the jobs did not finish within 1000 rounds");
         }
         for (id, job) in fixture.world.state.jobs.iter() {
-            let hopeless = infeasible(&fixture.world.state, &job.spec).is_some();
+            let hopeless = infeasible(&fixture.world.state, &job.user, &job.spec).is_some();
             prop_assert!(job.is_finished() || hopeless, "feasible job {id} did not finish: {job:?}");
         }
     }

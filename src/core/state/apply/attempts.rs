@@ -42,7 +42,7 @@ impl State {
         self.check_not_in_doubt(id.job)?;
         let prefetched = self.check_slices(id, &slices, prefetch)?;
         self.check_capabilities(job, &slices)?;
-        self.check_queue_workers(job, &slices)?;
+        self.check_allowed_workers(job, &slices)?;
         let adjustable = self.counters.feature_level >= SHARED_CLUSTER_LEVEL
             && slices.iter().all(|slice| self.can_adjust_time_limits(slice.worker));
 
@@ -155,11 +155,14 @@ impl State {
         too_old.map_or(Ok(()), |id| Err(Rejection::WorkerNotReady(id)))
     }
 
-    /// Rejects a placement on a worker that was removed from the job's queue after the placement was planned.
-    fn check_queue_workers(&self, job: &Job, slices: &[Slice]) -> Result<(), Rejection> {
+    /// Rejects a placement on a worker that belongs to another user, or was removed from the job's queue after the placement was planned.
+    fn check_allowed_workers(&self, job: &Job, slices: &[Slice]) -> Result<(), Rejection> {
         let limits = self.queue_limits(&job.spec.queue);
-        let is_outside =
-            |id: &WorkerId| self.workers.get(id).is_some_and(|it| !limits.allows_worker(&it.name));
+        let is_outside = |id: &WorkerId| {
+            self.workers
+                .get(id)
+                .is_some_and(|it| !limits.allows_worker(&it.name) || !it.tenancy.admits(&job.user))
+        };
         let outside = slices.iter().map(|slice| slice.worker).find(is_outside);
         outside.map_or(Ok(()), |id| Err(Rejection::WorkerNotReady(id)))
     }

@@ -27,6 +27,7 @@ mod rules;
 mod secrets;
 mod sleep;
 mod stages;
+mod tenancy;
 mod time;
 mod tokens;
 mod update;

@@ -59,22 +59,24 @@ impl State {
             return Ok(Vec::new());
         }
         let join_token = self.tokens.get(&by).filter(|token| !token.is_expired(now)).cloned();
-        let uses = match join_token.as_ref().map(|token| &token.grant) {
-            Some(Grant::Join { uses }) if *uses != Some(0) => *uses,
+        let (uses, owner) = match join_token.as_ref().map(|token| &token.grant) {
+            Some(Grant::Join { uses, owner }) if *uses != Some(0) => (*uses, owner.clone()),
             Some(_) | None => return Err(Rejection::TokenSpent(by)),
         };
-        let grant = Grant::Worker { uuid: worker };
+        owner.iter().try_for_each(|it| self.check_enrolment(worker, it))?;
+        let grant = Grant::Worker { uuid: worker, owner: owner.clone() };
         let events =
             self.add_token(name, Token { hash, grant, created_at: now, expires_at: None })?;
         if let (Some(uses), Some(token)) = (uses, join_token) {
-            self.tokens.insert(by, Token { grant: Grant::Join { uses: Some(uses - 1) }, ..token });
+            let grant = Grant::Join { uses: Some(uses - 1), owner };
+            self.tokens.insert(by, Token { grant, ..token });
         }
         Ok(events)
     }
 
     fn drop_old_tokens(&mut self, now: Timestamp) {
         let is_old = |token: &Token| match token.grant {
-            Grant::Worker { uuid } => {
+            Grant::Worker { uuid, .. } => {
                 self.worker_of(uuid).is_none() && token.created_at + RETENTION <= now
             }
             Grant::Person { .. } | Grant::Join { .. } => {

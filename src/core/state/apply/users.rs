@@ -42,6 +42,7 @@ impl State {
         let own = self.all_datasets().filter(|it| it.id.owner == user).map(|it| it.created_at);
         let latest = own.fold(self.now_after_removal(&user), Ord::max);
         let at = if self.counters.feature_level >= CLOCK_RESET_LEVEL { latest } else { self.now() };
+        self.disown_workers(&user);
         let State {
             jobs,
             blobs,
@@ -66,8 +67,9 @@ impl State {
             new_usage: _,
             new_attempt_usage: _,
             new_events: _,
-            // No user owns these.
+            // See `disown_workers`.
             workers: _,
+            // No user owns these.
             machines: _,
             indexes: _,
             assignment_versions: _,

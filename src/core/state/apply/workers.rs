@@ -20,6 +20,7 @@ impl State {
         {
             return Err(Rejection::StaleEpoch(*id));
         }
+        let tenancy = self.tenancy_for(&registration)?;
 
         let mut events = Vec::new();
         if let Some(id) = same_name {
@@ -69,6 +70,7 @@ impl State {
             capabilities: registration.capabilities,
             renewers,
             connection,
+            tenancy,
         };
         self.put_worker(id, worker);
         self.unblock_if_reconciled();

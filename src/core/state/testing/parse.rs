@@ -16,8 +16,8 @@ use crate::{
         Environment, Epoch, Files, Gpu, GpuGrant, GpuHealth, GpuUuid, Grant, IdempotencyKey, Input,
         JobId, JobSpec, JobUpdate, Layout, LostAfter, MilliCpus, Millis, NewDataset, Placement,
         Policy, Queue, QueueName, Reservation, Results, RetryCause, Role, RuleChange, SecretChange,
-        SecretId, Setting, Slice, TaskId, Timestamp, TokenChange, TokenHash, TokenName, TreeRef,
-        UserName, UserRule, WorkerId, WorkerName,
+        SecretId, Setting, Slice, TaskId, Tenancy, Timestamp, TokenChange, TokenHash, TokenName,
+        TreeRef, UserName, UserRule, WorkerId, WorkerName,
     },
     state::{Command, RegisterWorker, State, SubmitJob, Target},
 };
@@ -317,6 +317,7 @@ fn worker(words: &mut Words, state: &State) -> Command {
         topology: None,
         leaves_at: None,
         capabilities: Capabilities::NONE,
+        tenancy: Default::default(),
     };
     while words.rest.peek().is_some() {
         match words.next() {
@@ -328,6 +329,8 @@ fn worker(words: &mut Words, state: &State) -> Command {
             "capable" => registration.capabilities = BEFORE_GANGS,
             "gangs" => registration.capabilities = Capabilities::ALL,
             "ephemeral" => registration.ephemeral = true,
+            "owner" => registration.tenancy = Tenancy::Owned(words.next().into()),
+            "personal" => registration.tenancy = Tenancy::Unclaimed,
             // Rows of a lower triangular matrix, such as `NV2/SYS,PIX`.
             "topology" => {
                 let chart = words.next().replace('/', "\n").replace(',', " ");
@@ -572,12 +575,15 @@ fn queue(words: &mut Words) -> Command {
     Command::PutQueue { name, queue }
 }
 
-/// Parses `token ann SECRET for 1h` or `join box SECRET for 1h uses 2`.
+/// Parses `token ann SECRET for 1h` or `join box SECRET for 1h uses 2 owner ann`.
 fn token(words: &mut Words, verb: &str) -> TokenChange {
     let (name, secret) = (words.next(), words.next());
     let lifetime = words.take("for").then(|| words.millis());
     let grant = match verb {
-        "join" => Grant::Join { uses: words.take("uses").then(|| words.parse()) },
+        "join" => Grant::Join {
+            uses: words.take("uses").then(|| words.parse()),
+            owner: words.take("owner").then(|| words.next().into()),
+        },
         _ => Grant::Person { user: UserName::from(name), role: Role::User },
     };
     let (name, hash) = (TokenName::from(name), TokenHash::of(secret));

@@ -90,6 +90,11 @@ impl Credential {
     }
 }
 
+/// Whether the worker in `dir` authenticates with a token of its own, as opposed to the cluster's secret or its uid.
+pub fn has_own_token(dir: &Path, configured: Option<&str>) -> bool {
+    configured.map_or_else(|| dir.join(FILE).exists(), |it| TokenName::of(it).is_some())
+}
+
 fn write(path: &Path, own: &str) -> std::io::Result<()> {
     drigs_client::durable::replace(path, own.as_bytes(), 0o600)
 }

@@ -41,6 +41,7 @@ pub fn place_attempt(world: &mut World) -> anyhow::Result<()> {
         topology: None,
         leaves_at: None,
         capabilities: Capabilities::ALL,
+        tenancy: Default::default(),
     };
     let slices = vec![Slice {
         worker: WorkerId(1),

@@ -11,8 +11,8 @@ use drigs_core::model::{
     Capabilities, ComputeCapability, EndReason, Ending, Epoch, Gpu, GpuGrant, GpuHealth, GpuUuid,
     Grant, IdempotencyKey, Input, JobId, JobSpec, Launcher, Layout, MilliCpus, Millis, Placement,
     Policy, Progress, Queue, QueueName, Remote, Reservation, Role, RuleChange, SecretChange,
-    SecretId, Service, Setting, Slice, Tail, TaskId, Timestamp, TokenChange, TokenHash, TreeRef,
-    UserName, UserRule, WorkerId, WorkerName,
+    SecretId, Service, Setting, Slice, Tail, TaskId, Tenancy, Timestamp, TokenChange, TokenHash,
+    TreeRef, UserName, UserRule, WorkerId, WorkerName,
 };
 use drigs_core::state::{Command, RegisterWorker, SubmitJob, Target};
 
@@ -66,6 +66,8 @@ pub(super) fn samples() -> Vec<(&'static str, Command)> {
                 ..registration()
             }),
         ),
+        ("register_worker_owned", personal(Tenancy::Owned("ada".into()))),
+        ("register_worker_unclaimed", personal(Tenancy::Unclaimed)),
         ("start_part", Command::StartPart { attempt, worker, epoch }),
         (
             "end_part_with_run_time",
@@ -158,7 +160,8 @@ pub(super) fn samples() -> Vec<(&'static str, Command)> {
         ("change_rules_book", Command::ChangeRules(reservation())),
         ("change_rules_unbook", Command::ChangeRules(RuleChange::Unbook { name: "demo".into() })),
         ("change_tokens_create", tokens_change(user_token())),
-        ("change_tokens_create_join", tokens_change(join_token())),
+        ("change_tokens_create_join", tokens_change(join_token(None))),
+        ("change_tokens_create_join_owned", tokens_change(join_token(Some("ada".into())))),
         ("change_tokens_revoke", tokens_change(TokenChange::Revoke { name: "ada".into() })),
         ("change_tokens_enrol", tokens_change(enrolled())),
         ("begin_generation", Command::BeginGeneration { adopted: None }),
@@ -622,8 +625,12 @@ fn user_token() -> TokenChange {
     TokenChange::Create { name: "ada".into(), hash: TokenHash::of("secret"), grant, lifetime }
 }
 
-fn join_token() -> TokenChange {
-    let (hash, grant) = (TokenHash::of("secret"), Grant::Join { uses: Some(3) });
+fn personal(tenancy: Tenancy) -> Command {
+    Command::RegisterWorker(RegisterWorker { tenancy, ..registration() })
+}
+
+fn join_token(owner: Option<UserName>) -> TokenChange {
+    let (hash, grant) = (TokenHash::of("secret"), Grant::Join { uses: Some(3), owner });
     TokenChange::Create { name: "rack".into(), hash, grant, lifetime: None }
 }
 
@@ -685,6 +692,7 @@ fn registration() -> RegisterWorker {
         topology: None,
         leaves_at: None,
         capabilities: Capabilities::NONE,
+        tenancy: Default::default(),
     }
 }
 

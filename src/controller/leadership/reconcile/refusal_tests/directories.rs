@@ -35,7 +35,7 @@ fn submit(cluster: &mut Cluster, options: &str, words: &str) -> String {
     let Command::SubmitJob(mut submission) = command else { panic!("not a submission") };
     let id =
         DirectoryId { path: "/p".into(), host: "a.example.org".into(), ..DirectoryId::default() };
-    let choice = directory::choose(state, &submission.spec, &id, &answers(words));
+    let choice = directory::choose(state, &submission.user, &submission.spec, &id, &answers(words));
     if !choice.workers.is_empty() {
         submission.spec.env.insert(NEEDS_DIRECTORY.to_owned(), String::new());
     }
