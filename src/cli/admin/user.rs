@@ -1,4 +1,4 @@
-//! `drigs user`: adds, lists and removes users. The cluster has no table of users: a user is a name on tokens, jobs and data.
+//! `drigs user`: adds, lists and removes users. A user is a name on a role, tokens, jobs and data.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,8 +20,9 @@ use drigs_client::api::{
     Api, Consistency::Linearizable, JobAction, JobFilter, SecretOwner, TargetRef,
 };
 use drigs_client::rpc::join::Audience;
+use drigs_core::level::PRIVACY_LEVEL;
 use drigs_core::model::{
-    Bytes, Grant, JobId, Millis, Role, Timestamp, TokenChange, TokenName, UserName, check_user,
+    Bytes, Grant, JobId, KnownUser, Millis, Role, RuleChange, Timestamp, TokenChange, TokenName, UserName, check_user,
     counted,
 };
 
@@ -30,10 +31,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Action {
-    /// Create a token for a user, and print the user's `drigs login` line
+    /// Add a user or change their role, and print the user's `drigs login` line
     #[command(name = "create")]
     Add(AddArgs),
-    /// List the users who have tokens or stored data
+    /// List the users
     List,
     /// Revoke a user's tokens, cancel their jobs, and delete all that they own, also on the workers
     #[command(name = "delete")]
@@ -52,9 +53,12 @@ pub struct AddArgs {
     /// User name
     #[arg(value_parser = name)]
     name: UserName,
-    /// Role: viewer, user or admin
-    #[arg(long, default_value = "user", value_parser = role)]
-    role: Role,
+    /// Role: viewer, user or admin. It also limits the user's other logins [default: the present role, or user]
+    #[arg(long, value_parser = role)]
+    role: Option<Role>,
+    /// The name has no login left, and this is the same person, who gets its jobs, secrets and data
+    #[arg(long)]
+    existing: bool,
     /// Lifetime of the login, such as 12h or 30d [default: unlimited]
     #[arg(long, value_name = "TIME", value_parser = token::lifetime)]
     expires: Option<Millis>,
@@ -66,7 +70,7 @@ pub struct AddArgs {
 #[derive(Serialize)]
 struct UserView {
     name: UserName,
-    /// The highest role among the user's valid tokens.
+    /// The user's role or, without one, the highest among the valid tokens.
     role: Option<Role>,
     tokens: u32,
     /// When the user's last token expires.
@@ -106,10 +110,17 @@ fn role(text: &str) -> Result<Role, &'static str> {
 }
 
 async fn add(args: AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let AddArgs { name, role, expires, public } = args;
+    let AddArgs { name, role, existing, expires, public } = args;
     let owner = Owner { api: session.api, name: &name };
     let earlier = owner.tokens().await?;
-    let is_reused = earlier.is_empty() && owner.has_jobs().await?;
+    if earlier.is_empty() && !existing && owner.exists().await? {
+        return Err(Failure::failed(format!(
+            "{name} has no login, but the name is in use and may have jobs, secrets or data. For the same person, add --existing; for another, first run `drigs user delete {name}`"
+        )));
+    }
+    let present = owner.role().await?;
+    let role = role.or(present).unwrap_or(Role::User);
+    set_role(&name, role, present > Some(role), session).await?;
     let accounts = session.api.find_accounts(name.clone()).await?;
     let grant = Grant::Person { user: name.clone(), role };
     let (token_name, token) = token::issue(grant, None, expires, session).await?;
@@ -118,19 +129,29 @@ async fn add(args: AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let line = format!("{} {join_string}", Audience::User.command());
     if !earlier.is_empty() {
         let names = earlier.iter().map(TokenName::as_str).collect::<Vec<_>>().join(" ");
-        session.screen.note(format!("note: {name} already exists; to end the earlier logins, run `drigs token delete {names}`"));
+        session.screen.note(format!("note: the earlier logins of {name} still work, with at most the role {role}; to end them, run `drigs token delete {names}`"));
     }
     if !accounts.is_empty() && role > Role::Viewer {
         session.screen.note(format!("note: the jobs of {name} run under the existing account `{name}` on {}, and can read its files; if that is another person, run `drigs token delete {token_name}` and choose another name", accounts.join(", ")));
-    }
-    if is_reused {
-        session.screen.note(format!("note: {name} has submitted jobs before. This login gets their records, and {name}'s home on each worker; for another person, first run `drigs user delete {name}`"));
     }
     let until = token::validity(expires);
     session.screen.note(format!("added {name} with the role {role}, {until}. Send this line privately; it will not be shown again:"));
     let result = json!({ "user": name, "role": role, "token_name": token_name, "login": line });
     let invitation = Invitation { action: install_line::Action::Login, controllers, join_string };
     install_line::show(invitation, &line, result, session).await
+}
+
+async fn set_role(name: &UserName, role: Role, is_lower: bool, session: &mut Session<'_>) -> Result<(), Failure> {
+    if is_lower && whoami::fetch(session).await?.user.as_ref() == Some(name) {
+        return Err(Failure::failed(format!(
+            "you are logged in as {name}, and cannot lower your own role; ask another admin, or get a weaker token from `drigs token create`"
+        )));
+    }
+    // During an upgrade, users can still be added. Only a lower role must wait for its end.
+    if is_lower || session.api.cluster().await?.feature_level >= PRIVACY_LEVEL {
+        session.api.change_rules(RuleChange::Role { name: name.clone(), role }).await?;
+    }
+    Ok(())
 }
 
 async fn list(session: &mut Session<'_>) -> Result<(), Failure> {
@@ -153,6 +174,10 @@ async fn list(session: &mut Session<'_>) -> Result<(), Failure> {
         if token.expires_at.is_none_or(|at| at > session.screen.now()) {
             user.role = user.role.max(Some(role));
         }
+    }
+    for (name, known) in session.api.rules(session.consistency).await?.known_users {
+        let user = users.entry(name).or_insert_with_key(new);
+        user.role = known.role.or(user.role);
     }
     for usage in session.api.storage_usage(session.consistency).await? {
         if usage.used > Bytes(0) {
@@ -187,7 +212,7 @@ async fn confirm_removal(
     let (secrets, jobs) = (owner.secrets().await?.len(), owner.jobs(true).await?.len());
     let stored = owner.stored().await?;
     let datasets = owner.datasets().await?;
-    if tokens + secrets + jobs + datasets.len() == 0 && stored == Bytes(0) {
+    if tokens == 0 && !owner.exists().await? {
         return Err(Failure::not_found(format!("no user `{name}`; see `drigs user list`")));
     }
     let shared = Vec::from_iter(datasets.iter().filter(|(_, it)| **it).map(|(it, _)| it.as_str()));
@@ -198,7 +223,7 @@ async fn confirm_removal(
         }
     };
     session.screen.note(format!(
-        "Removing {name} will:\n  revoke {}\n  cancel {}\n  delete {}\n  delete {}{shared}\n  delete the commands, files, results, checkpoints and logs of {} ({stored} stored)\n  delete {name}'s quotas, reservations, caches, and the home that DRIGS made on each worker\nUsage, events, and the names and outcomes of the jobs remain.",
+        "Removing {name} will:\n  revoke {}\n  cancel {}\n  delete {}\n  delete {}{shared}\n  delete the commands, files, results, checkpoints and logs of {} ({stored} stored)\n  delete {name}'s quotas, reservations, caches, and the home and account that DRIGS made on each worker\nUsage, events, and the names and outcomes of the jobs remain.",
         counted(tokens, "token"),
         counted(owner.jobs(false).await?.len(), "unfinished job"),
         counted(secrets, "secret"), counted(datasets.len(), "dataset"),
@@ -254,6 +279,28 @@ impl Owner<'_> {
         let mut tokens = self.api.tokens(Linearizable).await?;
         tokens.retain(|it| matches!(&it.grant, Grant::Person { user, .. } if user == self.name));
         Ok(tokens.into_iter().map(|it| it.name).collect())
+    }
+
+    async fn record(&self) -> Result<Option<KnownUser>, Failure> {
+        Ok(self.api.rules(Linearizable).await?.known_users.remove(self.name))
+    }
+
+    /// Returns the user's role or, without one, the highest of the tokens.
+    async fn role(&self) -> Result<Option<Role>, Failure> {
+        let roles = self.api.tokens(Linearizable).await?.into_iter().filter_map(|it| match it.grant {
+            Grant::Person { user, role } if user == *self.name => Some(role),
+            _ => None,
+        });
+        Ok(self.record().await?.and_then(|it| it.role).or(roles.max()))
+    }
+
+    /// Whether the cluster has anything but tokens under the name.
+    async fn exists(&self) -> Result<bool, Failure> {
+        Ok(self.record().await?.is_some()
+            || self.has_jobs().await?
+            || !self.secrets().await?.is_empty()
+            || !self.datasets().await?.is_empty()
+            || self.stored().await? > Bytes(0))
     }
 
     async fn has_jobs(&self) -> Result<bool, Failure> {

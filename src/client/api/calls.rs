@@ -149,6 +149,7 @@ declare_calls! {
         match change {
             RuleChange::Policy(policy) => CallInfo::write("change the policy", policy),
             RuleChange::Set(setting) => CallInfo::write("change settings", setting),
+            RuleChange::Role { name, role } => CallInfo::write("change roles", format!("{name} to {role}")),
             RuleChange::User { name, .. } => CallInfo::write("change quotas", name),
             RuleChange::Book { name, .. } | RuleChange::Unbook { name } => {
                 CallInfo::write("change reservations", name)

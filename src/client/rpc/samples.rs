@@ -564,6 +564,7 @@ pub fn rules() -> Rules {
         users: BTreeMap::from([(UserName::from("bob"), UserRule { max_gpus: Some(2), weight: 3 })]),
         bookings: BTreeMap::from([(String::from("demo"), booking)]),
         settings: Settings::default(),
+        known_users: BTreeMap::new(),
     }
 }
 

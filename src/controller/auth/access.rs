@@ -1,16 +1,17 @@
 //! Authorization and audit. Every client call, over gRPC or HTTP, passes through [`Access`].
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use crate::{
     auth::{
-        audit::{AuditLog, AuditRecord, audit},
+        audit::{AuditRecord, audit},
+        principal::Principal,
         privacy,
     },
     secrets::job_tokens::JobIdentity,
 };
 use drigs_client::api::{
-    Answer, Api, ApiError, Call, CallInfo, Consistency, ErrorKind, Handler, Reply, SubmitRequest,
+    Answer, Api, ApiError, Call, CallInfo, CallKind, Consistency, ErrorKind, Handler, Reply, SubmitRequest,
     Submitted,
 };
 use drigs_core::model::{
@@ -36,21 +37,14 @@ pub enum Caller {
     Job(JobIdentity),
 }
 
-/// Checks that a caller's credential is still valid. A token can be revoked or expire while a stream is open.
-pub type CredentialCheck = Arc<dyn Fn() -> Result<(), ApiError> + Send + Sync>;
-
-/// Interval between credential checks on an open stream.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
-
 /// An [`Api`] restricted to one caller. Writes every change to the audit log with the caller, address, action and target.
 #[derive(Clone, derive_more::Debug)]
 #[debug("Access {{ caller: {caller:?}, .. }}")]
 pub struct Access {
     api: Arc<dyn Api>,
+    principal: Principal,
+    /// The principal's caller, as of the last [`refresh`](Self::refresh).
     caller: Caller,
-    from: Option<IpAddr>,
-    audit: AuditLog,
-    check: CredentialCheck,
 }
 
 impl Handler for Access {
@@ -63,8 +57,7 @@ impl Handler for Access {
     }
 
     fn check_role(&self, needed: Role, action: &str) -> Result<(), ApiError> {
-        (self.check)()?;
-        self.caller.require(needed, action)
+        self.principal.present()?.require(needed, action)
     }
 
     fn check_and_audit(
@@ -79,17 +72,20 @@ impl Handler for Access {
 }
 
 impl Access {
-    pub fn new(
-        api: Arc<dyn Api>,
-        caller: Caller,
-        from: Option<IpAddr>,
-        audit: AuditLog,
-        check: CredentialCheck,
-    ) -> Self {
-        Access { api, caller, from, audit, check }
+    /// # Errors
+    /// `Denied` if `principal` is a worker.
+    pub(crate) fn new(api: Arc<dyn Api>, principal: Principal) -> Result<Self, ApiError> {
+        Ok(Access { api, caller: principal.caller()?.clone(), principal })
     }
 
-    async fn serve(self, mut call: Call) -> Result<Reply, ApiError> {
+    fn refresh(&mut self) -> Result<(), ApiError> {
+        self.caller = self.principal.present()?.caller()?.clone();
+        Ok(())
+    }
+
+    async fn serve(mut self, mut call: Call) -> Result<Reply, ApiError> {
+        self.refresh()?;
+        let log_of = if let Call::ReadLog { request } = &call { Some(request.task.job) } else { None };
         let mut info = call.info();
         let result = match self.authorize_call(&mut call, &info).await {
             Ok(()) => {
@@ -105,10 +101,7 @@ impl Access {
                     // Authorization may have changed the owner.
                     info = call.info();
                 }
-                match self.caller.restricted_to() {
-                    Some(user) => privacy::dispatch(&*self.api, user, call).await,
-                    None => self.api.dispatch(call).await,
-                }
+                self.dispatch_as_caller(call).await
             }
             Err(error) => Err(error),
         };
@@ -130,7 +123,32 @@ impl Access {
             list.services
                 .order_by_key(|it| (it.name.clone(), Some(&it.user) != self.caller.user()));
         }
-        Ok(reply.interrupted_by(until_invalid(self.check)))
+        let audience = match log_of.filter(|_| !self.principal.is_cluster()) {
+            Some(job) => Some(privacy::Audience::of(&*self.api, &self.principal, job).await?),
+            None => None,
+        };
+        let (role, action) = (info.role, info.action);
+        let check = move |caller: &Principal| {
+            caller.require(role, action)?;
+            audience.iter().try_for_each(|it| it.check(caller))
+        };
+        Ok(reply.interrupted_by(async move { self.principal.until_denied(check).await }))
+    }
+
+    async fn dispatch_as_caller(&mut self, call: Call) -> Result<Reply, ApiError> {
+        if call.method().kind() != CallKind::LongPoll {
+            return match self.caller.restricted_to() {
+                Some(user) => privacy::dispatch(&*self.api, user, call).await,
+                None => self.api.dispatch(call).await,
+            };
+        }
+        // The rights at the end of the wait count.
+        let mut reply = self.api.dispatch(call).await?;
+        self.refresh()?;
+        if let Some(user) = self.caller.restricted_to() {
+            privacy::redact_if_private(&*self.api, &mut reply, user).await?;
+        }
+        Ok(reply)
     }
 
     /// Checks that the caller has the required role and, where needed, owns the job. Also writes the authenticated user name into
@@ -225,6 +243,7 @@ impl Access {
                 // The command of a private dataset can contain a signed URL.
                 uses.for_each(|it| drop(it.resolved.take_if(|dataset| !dataset.shared)));
             }
+            Reply::GetRules(rules) => rules.known_users.clear(),
             Reply::ListBlobs(page) => {
                 page.blobs
                     .retain(|it| it.blob.owner == *user || Readers::KINDS.contains(&it.key.kind));
@@ -242,28 +261,18 @@ impl Access {
             // The target comes from the request, and records stay in memory.
             _ => shorten(target),
         };
-        audit(&self.caller, self.from, action, &target, result);
+        audit(&self.caller, self.principal.from, action, &target, result);
         let record = AuditRecord {
             number: 0,
             at: Timestamp(0),
             who: self.caller.to_string(),
             user: self.caller.user().cloned(),
-            from: self.from,
+            from: self.principal.from,
             what: action,
             on: target,
             denied: None,
         };
-        self.audit.keep(record, result);
-    }
-}
-
-/// Waits until the caller's credential is revoked or expires, and returns the resulting error.
-pub(crate) async fn until_invalid(check: CredentialCheck) -> ApiError {
-    loop {
-        tokio::time::sleep(RECHECK_INTERVAL).await;
-        if let Err(error) = check() {
-            return error;
-        }
+        self.principal.audit.keep(record, result);
     }
 }
 
@@ -314,7 +323,7 @@ impl Caller {
                 "the role {needed} is required to {action}, and a job's token never has that role; use your own token"
             )),
             Caller::Job(JobIdentity { user, role, .. }) if *role < needed => denied(format!(
-                "this job may not {action}, because all tokens of its owner {user} were revoked or have expired; ask an admin for another"
+                "this job may not {action}, because its owner {user} is now a viewer, or all tokens of {user} were revoked or have expired; ask an admin for a new login"
             )),
             Caller::Person { .. } | Caller::LocalUser { .. } | Caller::Job(_) | Caller::Cluster => {
                 Ok(())

@@ -7,10 +7,10 @@ use tokio::time::Instant;
 use crate::raft::{Clock, Raft};
 use crate::{
     auth::{
-        access::{Caller, CredentialCheck},
+        access::Caller,
         audit::AuditLog,
         authentication::Authentication,
-        principal::{Principal, Subject, not_a_user_token},
+        principal::{Principal, RoleCheck, Subject, not_a_user_token},
         rate_limiter::{Network, RateLimiter, network},
     },
     secrets::job_tokens::{JobIdentity, JobTokens},
@@ -145,25 +145,16 @@ impl Admission {
         identity: Identity,
         caller: &Credentials,
     ) -> Result<Principal, ApiError> {
-        let identity_check: CredentialCheck = match identity {
+        let role: RoleCheck = match &identity {
             Identity::Token(..) => {
                 let (this, token) = (self.clone(), caller.token.clone());
-                Arc::new(move || this.revalidate(token.as_deref()))
+                Arc::new(move || this.revalidate(token.as_deref()).map(|()| Role::Admin))
             }
-            Identity::Job(JobIdentity { attempt, .. }) => {
-                let job_tokens = self.job_tokens.clone();
-                Arc::new(move || job_tokens.revalidate(attempt))
-            }
-            Identity::Cluster | Identity::LocalUser { .. } => Arc::new(|| Ok(())),
-        };
-        let check: CredentialCheck = match &identity {
             Identity::Job(job) => {
                 let (this, job) = (self.clone(), job.clone());
-                Arc::new(move || this.job_tokens.revalidate_role(&job, this.clock.now()))
+                Arc::new(move || this.job_tokens.present_role(&job, this.clock.now()))
             }
-            Identity::Token(..) | Identity::Cluster | Identity::LocalUser { .. } => {
-                identity_check.clone()
-            }
+            Identity::Cluster | Identity::LocalUser { .. } => Arc::new(|| Ok(Role::Admin)),
         };
         let subject = match identity {
             Identity::Cluster => Subject::Client(Caller::Cluster),
@@ -178,7 +169,7 @@ impl Admission {
             Identity::Token(name, Grant::Join { .. }) => return Err(not_a_user_token(&name)),
         };
         let (audit, raft) = (self.audit.clone(), self.raft.clone());
-        Ok(Principal { subject, from: caller.peer.address, check, identity_check, audit, raft })
+        Principal { subject, from: caller.peer.address, role, audit, raft }.present()
     }
 
     /// Identifies a caller by its token or uid, and counts the call against its rate limit.

@@ -84,14 +84,17 @@ impl Identify for ClientAdmission {
 
 impl Handler for ClientApi {
     fn handle(&self, call: Call) -> Answer<Reply> {
-        let user = matches!(call, Call::ListBlobs { .. }).then(|| self.caller_user()).flatten();
+        let lists_blobs = matches!(call, Call::ListBlobs { .. });
         let reply = self.access.handle(call);
-        let Some(user) = user else { return reply };
-        let storage = self.backends.storage.clone();
+        if !lists_blobs {
+            return reply;
+        }
+        let (storage, principal) = (self.backends.storage.clone(), self.principal.clone());
         Box::pin(async move {
             let mut reply = reply.await?;
-            if let Reply::ListBlobs(page) = &mut reply {
-                storage.restrict(page, &user).await?;
+            let principal = principal.present()?;
+            if let (Reply::ListBlobs(page), Some(user)) = (&mut reply, principal.caller()?.restricted_to()) {
+                storage.restrict(page, user).await?;
             }
             Ok(reply)
         })

@@ -1,31 +1,38 @@
 //! An authenticated user or worker, and the permission checks for services that both may call.
 
-use std::{fmt, net::IpAddr, sync::Arc};
+use std::{fmt, net::IpAddr, sync::Arc, task::Poll, time::Duration};
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, poll_fn};
+use tokio::time::{MissedTickBehavior, interval};
 use uuid::Uuid;
 
 use crate::raft::Raft;
 use crate::{
     auth::{
-        access::{Access, Caller, CredentialCheck, until_invalid},
+        access::{Access, Caller},
         audit::{AuditLog, AuditRecord, audit},
     },
     calls::attempts::{self, LiveAttempt},
+    secrets::job_tokens::JobIdentity,
 };
 use drigs_client::api::{Api, ApiError, ErrorKind};
 use drigs_core::model::{AttemptId, Role, Timestamp, TokenName, UserName};
 
-/// The authenticated sender of a request.
+/// Returns the highest role that a credential can still have, or an error once it was revoked or has expired.
+pub(crate) type RoleCheck = Arc<dyn Fn() -> Result<Role, ApiError> + Send + Sync>;
+
+/// Interval between checks of a client's rights on an open stream.
+pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// The same for a worker. Every worker keeps a stream open, and it has no role that could change.
+const WORKER_RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The authenticated sender of a request, with the role that it had then. Whatever outlasts a request uses [`Self::present`].
 #[derive(Clone, derive_more::Debug)]
 #[debug("Principal({self})")]
 pub struct Principal {
     pub(crate) subject: Subject,
     pub(crate) from: Option<IpAddr>,
-    /// Fails once the caller's token is invalid or has lost its role.
-    pub(crate) check: CredentialCheck,
-    /// Fails once the caller's token is invalid. A job's token stays valid when it drops to the role `viewer`.
-    pub(crate) identity_check: CredentialCheck,
+    pub(crate) role: RoleCheck,
     pub(crate) audit: AuditLog,
     pub(crate) raft: Raft,
 }
@@ -52,17 +59,24 @@ impl Principal {
 
     /// Returns `api`, restricted to the calls that this client may make.
     pub fn restrict(&self, api: Arc<dyn Api>) -> Result<Access, ApiError> {
-        let caller = self.caller()?.clone();
-        // The calls that last, such as following a log, only need the role `viewer`.
-        Ok(Access::new(api, caller, self.from, self.audit.clone(), self.identity_check.clone()))
+        Access::new(api, self.clone())
     }
 
-    /// Returns the caller as the client of a stream to the attempt `id`. A job needs no role to reach its own attempt.
-    pub fn for_stream_to(mut self, id: AttemptId) -> Principal {
-        if self.is_attempt(id) {
-            self.check = self.identity_check.clone();
+    /// Returns the caller with the role that is left to it: the lower of its credential's and its user's.
+    ///
+    /// # Errors
+    /// `Denied` if the credential was revoked or has expired.
+    pub fn present(&self) -> Result<Principal, ApiError> {
+        let (mut present, highest) = (self.clone(), (self.role)()?);
+        if let Subject::Client(
+            Caller::Person { user, role, .. }
+            | Caller::LocalUser { user, role, .. }
+            | Caller::Job(JobIdentity { user, role, .. }),
+        ) = &mut present.subject
+        {
+            *role = self.raft.read(|state| state.rules().present_role(user, highest.min(*role)));
         }
-        self
+        Ok(present)
     }
 
     /// Whether the caller presented the job token of the attempt `id`.
@@ -135,14 +149,25 @@ impl Principal {
         Ok(attempt)
     }
 
-    /// Checks that the caller's token has not been revoked or expired since it was authenticated.
-    pub fn check(&self) -> Result<(), ApiError> {
-        (self.check)()
+    /// Returns a future that yields an error when the caller's credential is revoked or expires.
+    pub fn revoked(&self) -> BoxFuture<'static, ApiError> {
+        self.until_denied(|_| Ok(()))
     }
 
-    /// Returns a future that yields an error within seconds after the caller's token is revoked or expires.
-    pub fn revoked(&self) -> BoxFuture<'static, ApiError> {
-        Box::pin(until_invalid(self.check.clone()))
+    /// Like [`Self::revoked`], and also when `check` fails for the [present](Self::present) caller. The future checks at every poll,
+    /// so a stream that polls it before each item yields none after that.
+    pub fn until_denied(
+        &self,
+        check: impl Fn(&Principal) -> Result<(), ApiError> + Send + 'static,
+    ) -> BoxFuture<'static, ApiError> {
+        let is_worker = self.worker().is_some() || self.is_cluster();
+        let mut ticks = interval(if is_worker { WORKER_RECHECK_INTERVAL } else { RECHECK_INTERVAL });
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let this = self.clone();
+        Box::pin(poll_fn(move |context| {
+            while ticks.poll_tick(context).is_ready() {}
+            this.present().and_then(|it| check(&it)).err().map_or(Poll::Pending, Poll::Ready)
+        }))
     }
 
     /// Writes the caller's request and its result to the audit log.

@@ -3,16 +3,58 @@
 //!
 //! Failure messages and warnings are hidden too, because they can quote the output or the environment.
 
+use std::time::Duration;
+
+use crate::auth::principal::Principal;
 use drigs_client::api::{
     Api, ApiError, Call, Consistency, EndingView, ErrorKind, JobDetail, JobPage, JobView, Reply,
     TaskView, WaitAnswer, results::PRIVATE,
 };
-use drigs_core::model::{Explanation, Results, TaskState, UserName, WaitReason};
+use drigs_core::model::{Explanation, JobId, Results, TaskState, UserName, WaitReason};
 
 /// The start of the line that shows a job's warning in an [`Explanation`].
 pub(crate) const WARNING_PREFIX: &str = "warning: ";
 
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Who may follow the output of one job.
+pub(crate) struct Audience {
+    job: JobId,
+    owner: UserName,
+}
+
+impl Audience {
+    /// Call it once the leader has let `caller` read the output.
+    pub async fn of(api: &dyn Api, caller: &Principal, job: JobId) -> Result<Audience, ApiError> {
+        let owner = match caller.raft.read(|state| Some(state.jobs.get(&job)?.user.clone())) {
+            Some(owner) => owner,
+            None => api.job(job, Consistency::Linearizable).await?.job.user,
+        };
+        let audience = Audience { job, owner };
+        if audience.check(caller).is_err() {
+            // This controller may not have the grant yet.
+            Box::pin(caller.raft.catch_up(CATCH_UP_TIMEOUT)).await;
+        }
+        Ok(audience)
+    }
+
+    pub fn check(&self, caller: &Principal) -> Result<(), ApiError> {
+        let Audience { job, owner } = self;
+        let Some(user) = caller.caller()?.restricted_to().filter(|it| *it != owner) else {
+            return Ok(());
+        };
+        if caller.raft.read(|state| !state.settings().private_jobs || state.is_reader(*job, user)) {
+            return Ok(());
+        }
+        let message = format!(
+            "you may no longer read the output of job {job}. It is private until {owner} runs `drigs grant {job} {user}`"
+        );
+        Err(ApiError::new(ErrorKind::Denied, message))
+    }
+}
+
 /// Runs an API call for a non-admin user. If the cluster's `private_jobs` setting is on, hides the details of other users' jobs.
+/// A long poll uses [`redact_if_private`] instead.
 pub(crate) async fn dispatch(
     api: &dyn Api,
     user: &UserName,
@@ -24,11 +66,7 @@ pub(crate) async fn dispatch(
         Call::GetCurves { filter } => Some((filter.job, Consistency::Linearizable)),
         Call::ListTasks { filter, consistency } => Some((filter.job, *consistency)),
         Call::Explain { target, consistency } => Some((target.job(), *consistency)),
-        Call::GetJob { .. }
-        | Call::ListJobs { .. }
-        | Call::ListRecords { .. }
-        | Call::Wait { .. }
-        | Call::GetEvents { .. } => None,
+        Call::GetJob { .. } | Call::ListJobs { .. } | Call::ListRecords { .. } => None,
         _ => return api.dispatch(call).await,
     };
     if !api.rules(Consistency::Stale).await?.settings.private_jobs {
@@ -63,6 +101,17 @@ pub(crate) async fn dispatch(
     let mut reply = api.dispatch(call).await?;
     redact(&mut reply, user);
     Ok(reply)
+}
+
+pub(crate) async fn redact_if_private(
+    api: &dyn Api,
+    reply: &mut Reply,
+    user: &UserName,
+) -> Result<(), ApiError> {
+    if api.rules(Consistency::Stale).await?.settings.private_jobs {
+        redact(reply, user);
+    }
+    Ok(())
 }
 
 /// Tells `user` how to get read access to `job`.

@@ -235,7 +235,7 @@ impl Storage {
 impl Service {
     async fn serve(&self, principal: &Principal, request: Request) -> Result<Response, ApiError> {
         let peers = &self.node.peers;
-        principal.check()?;
+        let principal = &principal.present()?;
         check_limits(&request)?;
         // A backup, which pauses garbage collection, must also work without a leader.
         if !matches!(request, Request::Pause { .. }) {

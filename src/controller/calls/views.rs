@@ -14,6 +14,7 @@ use drigs_client::api::{
     WorkerView,
 };
 use drigs_core::model::{
+    Grant,
     Attempt, Bytes, Collect as _, Deadline, Ending, Gpu, GpuHealth, GpuUsage, Job, JobId, JobSpec,
     Link, Millis, Mode, Sweep, Task, TaskId, TaskState, TaskStatus, Tenancy, Timestamp, Token,
     TokenName, VramGuard, Worker, WorkerId,
@@ -445,7 +446,12 @@ fn gpu(
 pub fn tokens(state: &State) -> Vec<TokenView> {
     let view = |(name, token): (&TokenName, &Token)| TokenView {
         name: name.clone(),
-        grant: token.grant.clone(),
+        grant: match token.grant.clone() {
+            Grant::Person { user, role } => {
+                Grant::Person { role: state.rules().present_role(&user, role), user }
+            }
+            other => other,
+        },
         created_at: token.created_at,
         expires_at: token.expires_at,
     };

@@ -53,8 +53,8 @@ impl Authenticator {
                 let detail = "cross-origin request refused: a browser session is valid only on the service's own pages; send a token instead of the cookie";
                 return Err(Problem::new(ErrorKind::Denied, detail));
             }
-            session.principal.check().map_err(|error| Problem::unauthorized(error.message))?;
-            return Ok(Client { principal: session.principal, scope: Some(session.owner) });
+            let principal = session.principal.present().map_err(|error| Problem::unauthorized(error.message))?;
+            return Ok(Client { principal, scope: Some(session.owner) });
         }
         let mut credentials = credentials(request);
         // A browser runs the scripts of any service, so it must not get the rights of its local user.
@@ -127,9 +127,17 @@ impl Client {
                 );
                 Err(ApiError::new(ErrorKind::Denied, message))
             }
-            _ if service.shared => self.principal.require(Role::User, ACTION),
-            _ => self.principal.require_owner(&service.owner, ACTION),
+            _ => check_call(&self.principal, service.private_to()),
         }
+    }
+}
+
+/// Checks that `caller` may now call a shared service, or one that is private to a user.
+pub fn check_call(caller: &Principal, private_to: Option<&UserName>) -> Result<(), ApiError> {
+    let caller = caller.present()?;
+    match private_to {
+        Some(owner) => caller.require_owner(owner, ACTION),
+        None => caller.require(Role::User, ACTION),
     }
 }
 

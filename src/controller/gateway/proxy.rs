@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tracing::info;
 
 use super::{
-    auth::{ACTION, Authenticator, Client},
+    auth::{ACTION, Authenticator, Client, check_call},
     endpoint::{ResponseBody, SendError},
     headers::{self, PublicUrl},
     load::Counted,
@@ -28,7 +28,7 @@ use crate::auth::principal::Principal;
 use crate::{calls::replica::unavailable, rest::Problem};
 use drigs_client::api::{Api as _, ApiError, Consistency, ErrorKind, TargetRef};
 use drigs_client::rpc::peer::Peer;
-use drigs_core::model::Role;
+use drigs_core::model::{Role, UserName};
 
 /// How long the gateway holds a request while none of the service's tasks is ready. Each controller checks readiness separately, so
 /// another one may already have told the client that the service is ready. The wait is long enough for this controller's next
@@ -73,8 +73,9 @@ struct Failure {
 
 #[derive(Default)]
 struct ConnectionState {
-    /// The authenticated caller of the latest request on this connection.
-    principal: Option<Principal>,
+    /// The caller of the latest request on this connection, and the user to whom its service is private. Set once the request is
+    /// authorized.
+    call: Option<(Principal, Option<UserName>)>,
     /// The caller and service that were last written to the audit log for this connection. Repeated requests from that caller to
     /// that service are not logged again.
     audited: (String, String),
@@ -86,10 +87,10 @@ impl Proxy {
         Proxy { auth, peer, state: Mutex::default() }
     }
 
-    /// Checks that the token of the latest request has not been revoked or expired since.
-    pub fn check_credential(&self) -> Result<(), ApiError> {
-        let principal = self.state.lock().principal.clone();
-        principal.map_or(Ok(()), |principal| principal.check())
+    /// Checks that the caller of the latest request may still make it.
+    pub fn check_rights(&self) -> Result<(), ApiError> {
+        let call = self.state.lock().call.clone();
+        call.map_or(Ok(()), |(caller, owner)| check_call(&caller, owner.as_ref()))
     }
 
     /// Returns the WebSocket to which the latest request upgraded the connection, if any.
@@ -126,9 +127,8 @@ impl Proxy {
             return Err(Problem::new(ErrorKind::Invalid, detail).into());
         }
         parts.extensions.insert(ConnectInfo(self.peer));
-        self.state.lock().principal = None;
+        self.state.lock().call = None;
         let client = self.auth.authenticate(&parts).await?;
-        self.state.lock().principal = Some(client.principal.clone());
         if is_for_models {
             return self.route_by_model(parts, body, &client).await;
         }
@@ -240,6 +240,7 @@ impl Proxy {
                 None => error.into(),
             })?;
             client.authorize(&service)?;
+            self.state.lock().call = Some((client.principal.clone(), service.private_to().cloned()));
             self.audit(&client.principal, &service.prefix);
             let waker = service.waker.as_ref().filter(|_| !is_probe);
             let picked = service.pick(&overloaded).filter(|_| tries < MAX_TRIES || waker.is_some());

@@ -186,6 +186,11 @@ impl Registry {
 }
 
 impl Service {
+    /// Returns the owner, unless the service is shared.
+    pub fn private_to(&self) -> Option<&UserName> {
+        (!self.shared).then_some(&self.owner)
+    }
+
     /// Chooses the ready task with the fewest requests in progress, other than those in `tried`. Busy tasks come last.
     pub fn pick(&self, tried: &[AttemptId]) -> Option<Arc<Endpoint>> {
         let mut ready: Vec<_> =

@@ -21,6 +21,7 @@ use super::{
     auth::Authenticator,
     proxy::{Proxy, Tunnel},
 };
+use crate::auth::principal::RECHECK_INTERVAL;
 use drigs_client::rpc::{peer::Peer, server::maybe_tls::MaybeTlsStream, tls::Tls};
 
 /// Maximum number of open client connections. Further clients wait in the listen queue.
@@ -32,7 +33,6 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a request or WebSocket may be idle before its connection is closed. It is long because a language model can take
 /// minutes to produce a response that it does not stream.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Serves clients forever. Dropping the future closes all connections.
 pub async fn serve(
@@ -93,13 +93,13 @@ async fn serve_connection(
     Ok(())
 }
 
-/// Returns an error once a client connection must be closed, because it is idle or its token is no longer valid. It runs
+/// Returns an error once a client connection must be closed, because it is idle or its caller has lost the right to it. It runs
 /// concurrently with the connection's I/O, so a client that stops reading cannot block it.
 async fn watchdog(proxy: &Proxy, was_active: &AtomicBool) -> anyhow::Result<()> {
     let mut last_active = Instant::now();
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
-        proxy.check_credential()?;
+        tokio::time::sleep(RECHECK_INTERVAL).await;
+        proxy.check_rights()?;
         if was_active.swap(false, Ordering::Relaxed) {
             last_active = Instant::now();
         }

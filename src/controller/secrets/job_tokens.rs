@@ -22,8 +22,8 @@ pub struct JobIdentity {
     pub attempt: AttemptId,
     /// The job's owner.
     pub user: UserName,
-    /// The role that the job's token grants, normally [`Role::User`]. It drops to the read-only [`Role::Viewer`] if the job was
-    /// submitted with its owner's token and the owner no longer has any valid token.
+    /// The role that the job's token grants, normally [`Role::User`]. It drops to the read-only [`Role::Viewer`] if that is its
+    /// owner's role, or if the job was submitted with its owner's token and the owner no longer has any valid token.
     pub role: Role,
     /// Whether the job's token becomes read-only while its owner has no valid token. Jobs that this job submits inherit the
     /// setting. See [`needs_owner_token`](drigs_core::model::Batch::needs_owner_token).
@@ -86,31 +86,19 @@ impl JobTokens {
             return Ok(None);
         }
         let (user, needs_owner_token) = (attempt.owner, attempt.spec.batch().needs_owner_token);
-        let is_locked_out = needs_owner_token && !raft.read(|state| has_token(state, &user, now));
-        let role = if is_locked_out { Role::Viewer } else { Role::User };
+        let role = raft.read(|state| role_of(state, &user, needs_owner_token, now));
         Ok(Some(JobIdentity { attempt: id, user, role, needs_owner_token }))
     }
 
-    /// Checks that the attempt of a verified token is still running.
-    pub fn revalidate(&self, attempt: AttemptId) -> Result<(), ApiError> {
-        match self.keyring.raft.read(|state| state.live_attempt(attempt).is_some()) {
-            true => Ok(()),
-            false => Err(expired(attempt)),
-        }
-    }
-
-    /// Checks that a verified token is still valid, and still has the role with which it was verified.
-    pub fn revalidate_role(&self, job: &JobIdentity, now: Timestamp) -> Result<(), ApiError> {
-        self.revalidate(job.attempt)?;
-        let needs_token = job.needs_owner_token && job.role >= Role::User;
-        if needs_token && !self.keyring.raft.read(|state| has_token(state, &job.user, now)) {
-            let message = format!(
-                "this job has lost its access, because all tokens of its owner {} were revoked or have expired; ask an admin for another",
-                job.user
-            );
-            return Err(ApiError::new(ErrorKind::Denied, message));
-        }
-        Ok(())
+    /// Returns the role that a verified token has now.
+    ///
+    /// # Errors
+    /// Its attempt has ended.
+    pub fn present_role(&self, job: &JobIdentity, now: Timestamp) -> Result<Role, ApiError> {
+        self.keyring.raft.read(|state| {
+            state.live_attempt(job.attempt).ok_or_else(|| expired(job.attempt))?;
+            Ok(role_of(state, &job.user, job.needs_owner_token, now))
+        })
     }
 
     /// Returns the cluster's current key, or `None` if this controller's state names no key.
@@ -146,6 +134,14 @@ impl Claim {
     fn signature(&self, key: &Key) -> blake3::Hash {
         let key = blake3::derive_key("drigs job token v1", &key.bytes().0);
         blake3::keyed_hash(&key, self.text().as_bytes())
+    }
+}
+
+/// Returns the value of [`JobIdentity::role`].
+fn role_of(state: &State, owner: &UserName, needs_owner_token: bool, now: Timestamp) -> Role {
+    match needs_owner_token && !has_token(state, owner, now) {
+        true => Role::Viewer,
+        false => state.rules().present_role(owner, Role::User),
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::{
     StreamExt as _,
+    future::BoxFuture,
     stream::{BoxStream, FuturesUnordered},
 };
 use tokio::time::{sleep, timeout};
@@ -58,6 +59,14 @@ enum Origin<'a> {
     Peer,
 }
 
+/// Where a stream leads.
+struct Destination {
+    worker: Uuid,
+    owner: UserName,
+    /// Whether the worker gets an [`Offer::owner`].
+    names_owner: bool,
+}
+
 /// Time allowed for a worker to connect back to this controller after it is asked to open a stream.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval at which the relay checks that the attempt behind an open stream is still running.
@@ -78,9 +87,9 @@ impl Relay {
         Box::pin(async move { this.establish(&request, Origin::Gateway).await })
     }
 
-    /// Opens a stream if `client` owns the job or is an admin, and audits the request. The stream ends if the token is revoked.
+    /// Opens a stream if `client` owns the job or is an admin, and audits the request. The stream ends when it loses that right.
     pub fn connect_as(&self, client: Principal, request: StreamRequest) -> Answer<Duplex> {
-        let (this, client) = (self.clone(), client.for_stream_to(request.attempt));
+        let this = self.clone();
         Box::pin(async move {
             let result = this.establish(&request, Origin::Client(&client)).await;
             // `port-forward` checks its access by asking for port 0, on which nothing can listen. Only a denial is worth recording.
@@ -97,15 +106,20 @@ impl Relay {
         request: &StreamRequest,
         origin: Origin<'_>,
     ) -> Result<Duplex, ApiError> {
-        let (worker, owner) = self.authorize(request, origin.client()).await?;
+        let Destination { worker, owner, names_owner } = self.authorize(request, origin.client()).await?;
         let client = origin.client();
         let permit =
             self.limits.acquire(client.and_then(Principal::user), worker, &request.target)?;
-        let mut principals = Vec::from_iter(client.cloned());
+        let offered = names_owner.then(|| owner.to_string());
+        let mut denials = Vec::new();
+        if let Some(client) = client {
+            let request = request.clone();
+            denials.push(client.until_denied(move |it| check_owner(it, &request, &owner)));
+        }
         let connecting = async {
-            if let Some(answer) = self.listeners.offer(worker, request.clone(), owner).await {
+            if let Some(answer) = self.listeners.offer(worker, request.clone(), offered).await {
                 let (stream, worker) = answer?;
-                principals.push(worker);
+                denials.push(worker.revoked());
                 return Ok(Some(stream));
             }
             match origin {
@@ -116,25 +130,22 @@ impl Relay {
         let stream = timeout(ANSWER_TIMEOUT, connecting).await.unwrap_or(Ok(None))?;
         let stream = stream.ok_or_else(|| self.raft.read(|state| not_connected(state, worker)))?;
         let (raft, request) = (self.raft.clone(), request.clone());
-        drigs_client::spawn(supervise(stream.monitor(), raft, request, principals, permit));
+        drigs_client::spawn(supervise(stream.monitor(), raft, request, denials, permit));
         Ok(stream)
     }
 
-    /// Checks that `client` may connect to the requested attempt, and returns the worker of the requested node, and the value of
-    /// [`Offer::owner`].
+    /// Checks that `client` may connect to the requested attempt.
     async fn authorize(
         &self,
-        StreamRequest { attempt: id, node, target }: &StreamRequest,
+        request: &StreamRequest,
         client: Option<&Principal>,
-    ) -> Result<(Uuid, Option<String>), ApiError> {
-        client.map(Principal::check).transpose()?;
-        // A job can always reach its own nodes, so that its steps keep working when its owner's tokens expire.
-        let client = client.filter(|client| !client.is_attempt(*id));
-        if let Some(client) = client {
+    ) -> Result<Destination, ApiError> {
+        let StreamRequest { attempt: id, node, target } = request;
+        let client = client.map(Principal::present).transpose()?;
+        if let Some(client) = client.as_ref().filter(|it| !it.is_attempt(*id)) {
             client.require(Role::User, action(target))?;
         }
-        let check_owner =
-            |owner: &UserName| client.map(|it| it.require_owner(owner, action(target))).transpose();
+        let check_owner = |owner: &UserName| client.iter().try_for_each(|it| check_owner(it, request, owner));
         let no_node = |nodes: usize| {
             let (job, last) = (id.task.job, nodes.saturating_sub(1));
             let message = format!("job {job} has no node {node}; its last node is {last}");
@@ -145,19 +156,19 @@ impl Relay {
             check_owner(&owner)?;
             let Some(attempt) = attempt else {
                 let worker = directories::earlier_worker(&self.raft, *id, *node).await?;
-                return Ok((worker, Some(owner.to_string())));
+                return Ok(Destination { worker, owner, names_owner: true });
             };
             let part =
                 attempt.parts.get(*node as usize).ok_or_else(|| no_node(attempt.parts.len()))?;
             let worker = self.raft.read(|state| directories::worker(state, *id, &attempt, part))?;
-            let owner = (part.status != PartStatus::Assigned).then(|| owner.to_string());
-            return Ok((worker, owner));
+            return Ok(Destination { worker, owner, names_owner: part.status != PartStatus::Assigned });
         }
         let attempt = attempts::find(&self.raft, *id).await?;
         check_owner(&attempt.owner)?;
         let worker =
             attempt.workers.get(*node as usize).ok_or_else(|| no_node(attempt.workers.len()))?;
-        Ok((worker.ok_or_else(|| attempts::ended(*id))?, None))
+        let worker = worker.ok_or_else(|| attempts::ended(*id))?;
+        Ok(Destination { worker, owner: attempt.owner, names_owner: false })
     }
 
     /// Opens the stream through another controller. Returns `None` if none of them can reach the worker.
@@ -238,16 +249,24 @@ impl StreamHandler for Relay {
     }
 }
 
-/// Watches an open stream, and aborts it when the client's or worker's token is revoked or, unless it copies files, when the task
+fn check_owner(client: &Principal, request: &StreamRequest, owner: &UserName) -> Result<(), ApiError> {
+    // A job can always reach its own nodes, so that its steps keep working when its owner's tokens expire.
+    if client.is_attempt(request.attempt) {
+        return Ok(());
+    }
+    client.require_owner(owner, action(&request.target))
+}
+
+/// Watches an open stream, and aborts it when the client or the worker loses its right to it or, unless it copies files, when the task
 /// stops running. The stream counts against the limit on open streams until this function returns.
 async fn supervise(
     stream: Monitor,
     raft: Raft,
     request: StreamRequest,
-    principals: Vec<Principal>,
+    denials: Vec<BoxFuture<'static, ApiError>>,
     _permit: Permit,
 ) {
-    let mut revoked: FuturesUnordered<_> = principals.iter().map(Principal::revoked).collect();
+    let mut revoked = FuturesUnordered::from_iter(denials);
     let is_live = |state: &State| {
         let attempt = state.live_attempt(request.attempt);
         attempt.and_then(|it| it.parts.get(request.node as usize)).is_some_and(Part::is_live)

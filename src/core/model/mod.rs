@@ -73,7 +73,7 @@ pub use self::cluster::policy::{ParsePolicyError, PlacementRule, Policy, QueueOr
 pub use self::cluster::problem::{Problem, ProblemKind};
 pub use self::cluster::queue::{Queue, QueueLimits};
 pub use self::cluster::removal::Removal;
-pub use self::cluster::rules::{Reservation, RuleChange, Rules, UserRule};
+pub use self::cluster::rules::{KnownUser, Reservation, RuleChange, Rules, UserRule};
 pub use self::cluster::secret::{Secret, SecretChange, SecretId};
 pub use self::cluster::settings::{Setting, Settings};
 pub use self::cluster::token::{Grant, Role, Token, TokenChange, TokenHash};

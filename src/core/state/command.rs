@@ -353,6 +353,7 @@ impl Command {
             {
                 PRIVACY_LEVEL
             }
+            Command::ChangeRules(RuleChange::Role { .. }) => PRIVACY_LEVEL,
             _ => FLOOR,
         }
     }

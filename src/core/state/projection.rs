@@ -295,6 +295,7 @@ fn rule(change: &RuleChange) -> String {
     match change {
         RuleChange::Policy(policy) => format!("policy {policy}"),
         RuleChange::User { name, .. } => format!("quota of {name}"),
+        RuleChange::Role { name, role } => format!("role of {name}: {role}"),
         RuleChange::Book { name, .. } => format!("reservation {name}"),
         RuleChange::Unbook { name } => format!("reservation {name} deleted"),
         RuleChange::Set(setting) => setting.to_string(),

@@ -62,6 +62,8 @@ pub struct Accounts {
     worker: WorkerName,
     run_as: RunAs,
     cache: BTreeMap<String, (Instant, Account)>,
+    /// The [generation](private_account::generation) of the cached accounts.
+    generation: u64,
     homes: Homes,
 }
 
@@ -146,7 +148,7 @@ impl Account {
 
 impl Accounts {
     pub fn new(worker: WorkerName, run_as: RunAs) -> Accounts {
-        Accounts { worker, run_as, cache: BTreeMap::new(), homes: Homes::default() }
+        Accounts { worker, run_as, cache: BTreeMap::new(), generation: 0, homes: Homes::default() }
     }
 
     /// Looks up the Unix account under which a job submitted by `user` runs. Returns `None` if jobs run as the worker's own user.
@@ -188,7 +190,9 @@ impl Accounts {
     }
 
     async fn find(&mut self, name: &str) -> Result<Account, Refusal> {
-        self.cache.retain(|_, (at, _)| at.elapsed() < CACHE_TTL);
+        let generation = private_account::generation();
+        let is_current = std::mem::replace(&mut self.generation, generation) == generation;
+        self.cache.retain(|_, (at, _)| is_current && at.elapsed() < CACHE_TTL);
         if let Some((_, account)) = self.cache.get(name) {
             return Ok(account.clone());
         }

@@ -1,7 +1,8 @@
 //! Gives each DRIGS user a Unix account of their own, for `--run-as per-user`. Every function here may block.
 //!
-//! A *private account* is one that a worker creates for a user without a regular account. Its uid derives from the user's name, so
-//! that machines agree on it. Each step of the creation can be repeated, so the next job completes an interrupted one.
+//! A *private account* is one that a worker creates for a user without a regular account. Its uid derives from the user's
+//! name and
+//! from when that name was last removed, so that machines agree on it. Each step of the creation can be repeated, so the next job completes an interrupted one.
 
 use std::{
     fs::{self, DirBuilder, File, Permissions},
@@ -13,6 +14,7 @@ use std::{
     },
     path::{Path, PathBuf},
     process::Command,
+    sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
@@ -22,6 +24,7 @@ use rustix::fs::{Access, access};
 use tracing::info;
 
 use super::{other_disk, tool};
+use drigs_core::model::Timestamp;
 
 /// The system account of the packaged controller.
 pub const CONTROLLER: &str = "drigs-controller";
@@ -30,7 +33,7 @@ pub const IDS: Range<u32> = 2_010_000_000..2_140_000_000;
 
 /// Holds the homes, or links to those on [another disk](other_disk). It is outside the worker's data directory, because the accounts outlive that.
 pub const ROOT: &str = "/var/lib/drigs-users";
-/// Has a file for each uid that was ever given out, which contains the DRIGS user's name.
+/// Has a file for each uid that was ever given out, which contains the user's [`key`], and one for each name that was passed on.
 const RECORDS: &str = "/var/lib/drigs-users/.uids";
 /// Starts the comment in the passwd entry of a private account.
 const COMMENT: &str = "DRIGS user ";
@@ -41,6 +44,8 @@ const CANDIDATE_IDS: u32 = 8;
 const MAX_NAME_BYTES: usize = 32;
 /// `useradd` waits up to 15 s for the lock of each file.
 const TOOL_TIMEOUT: Duration = Duration::from_secs(60);
+
+static NAMES_PASSED_ON: AtomicU64 = AtomicU64::new(0);
 
 /// Whether `user` names a person's account, and is that account's only name.
 pub fn has_regular_account(user: &str) -> io::Result<bool> {
@@ -60,17 +65,18 @@ pub fn has_regular_account(user: &str) -> io::Result<bool> {
 /// Returns the name of the private account of `user`. Creates the account and its home if they are missing.
 pub fn ensure(user: &str) -> anyhow::Result<String> {
     let _lock = lock().with_context(|| format!("cannot write to {ROOT}"))?;
-    let id = choose_id(user)?;
-    record(id, user).with_context(|| format!("cannot write to {RECORDS}"))?;
+    let key = &key(user)?;
+    let id = choose_id(key)?;
+    record(id, key).with_context(|| format!("cannot write to {RECORDS}"))?;
     let entry = match User::from_uid(id.into())? {
         Some(entry) => entry,
-        None => create(user, id)?,
+        None => create(user, key, id)?,
     };
     ensure!(
-        belongs_to(&entry, user),
+        belongs_to(&entry, key),
         "its uid {id} now belongs to `{}`, which lacks the comment `{}`",
         entry.name,
-        comment(user)
+        comment(key)
     );
     create_home(&entry).with_context(|| format!("cannot use {}", entry.dir.display()))?;
     Ok(entry.name)
@@ -78,8 +84,9 @@ pub fn ensure(user: &str) -> anyhow::Result<String> {
 
 /// Returns the private account of `user`, if there is one.
 pub fn find(user: &str) -> io::Result<Option<User>> {
-    for id in (0..CANDIDATE_IDS).map(|index| candidate_id(user, index)) {
-        if let Some(entry) = User::from_uid(id.into())?.filter(|it| belongs_to(it, user)) {
+    let key = &key(user)?;
+    for id in (0..CANDIDATE_IDS).map(|index| candidate_id(key, index)) {
+        if let Some(entry) = User::from_uid(id.into())?.filter(|it| belongs_to(it, key)) {
             return Ok(Some(entry));
         }
     }
@@ -87,6 +94,55 @@ pub fn find(user: &str) -> io::Result<Option<User>> {
 }
 
 pub fn empty_home(entry: &User) -> anyhow::Result<()> {
+    delete_home(entry)?;
+    create_home(entry)
+}
+
+/// Deletes a private account with its home. Its record remains, so nobody else gets the uid.
+pub fn delete(entry: &User) -> anyhow::Result<()> {
+    let _lock = lock().with_context(|| format!("cannot write to {ROOT}"))?;
+    delete_home(entry)?;
+    // Otherwise a process that has outlived its job would prevent it.
+    run("userdel", &["--force", &entry.name])?;
+    match Group::from_gid(entry.uid.as_raw().into())? {
+        Some(group) if group.name == entry.name => run("groupdel", &[&group.name]),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Records that `user` was removed at `at`, so that the next person with the name gets another account.
+pub fn pass_name_on(user: &str, at: Timestamp) -> anyhow::Result<()> {
+    let _lock = lock().with_context(|| format!("cannot write to {ROOT}"))?;
+    // A rebuilt cluster can return to an earlier removal.
+    if removed_at(user)? < Some(at.0) {
+        drigs_client::durable::replace(&removal_path(user), at.0.to_string().as_bytes(), 0o600)
+            .with_context(|| format!("cannot write to {RECORDS}"))?;
+    }
+    NAMES_PASSED_ON.fetch_add(1, Ordering::SeqCst);
+    Ok(())
+}
+
+/// Returns a number that changes whenever an earlier result of [`ensure`] may have become wrong. It does not block.
+pub fn generation() -> u64 {
+    NAMES_PASSED_ON.load(Ordering::SeqCst)
+}
+
+/// Returns the text that tells the present `user` from earlier people with that name. No user's name has a line break.
+fn key(user: &str) -> io::Result<String> {
+    Ok(removed_at(user)?.map_or_else(|| user.to_owned(), |at| format!("{user}\n{at}")))
+}
+
+fn removed_at(user: &str) -> io::Result<Option<u64>> {
+    let path = removal_path(user);
+    let damaged = |_| io::Error::other(format!("{} is damaged; delete it and restart the worker", path.display()));
+    read_optional(&path)?.map(|it| it.parse().map_err(damaged)).transpose()
+}
+
+fn removal_path(user: &str) -> PathBuf {
+    Path::new(RECORDS).join(format!("removed-{}", blake3::hash(user.as_bytes()).to_hex()))
+}
+
+fn delete_home(entry: &User) -> anyhow::Result<()> {
     if entry.dir.parent() == Some(Path::new(ROOT)) {
         let target =
             entry.dir.read_link().ok().filter(|it| it.file_name() == entry.dir.file_name());
@@ -94,7 +150,7 @@ pub fn empty_home(entry: &User) -> anyhow::Result<()> {
             super::tree::remove(dir).with_context(|| format!("cannot delete {}", dir.display()))?;
         }
     }
-    create_home(entry)
+    Ok(())
 }
 
 /// Creates the directory for records about the homes, which only root can read.
@@ -112,12 +168,12 @@ fn lock() -> io::Result<File> {
     Ok(file)
 }
 
-/// Returns the id that `user` already has, or else the first unused candidate.
-fn choose_id(user: &str) -> anyhow::Result<u32> {
-    let candidates = (0..CANDIDATE_IDS).map(|index| candidate_id(user, index));
+/// Returns the id that `key` already has, or else the first unused candidate.
+fn choose_id(key: &str) -> anyhow::Result<u32> {
+    let candidates = (0..CANDIDATE_IDS).map(|index| candidate_id(key, index));
     for id in candidates.clone() {
-        if recorded_user(id)?.as_deref() == Some(user)
-            || User::from_uid(id.into())?.is_some_and(|entry| belongs_to(&entry, user))
+        if recorded_user(id)?.as_deref() == Some(key)
+            || User::from_uid(id.into())?.is_some_and(|entry| belongs_to(&entry, key))
         {
             return Ok(id);
         }
@@ -131,8 +187,8 @@ fn choose_id(user: &str) -> anyhow::Result<u32> {
 }
 
 /// Files on shared disks carry these ids, so this function must never change.
-fn candidate_id(user: &str, index: u32) -> u32 {
-    let [a, b, c, d, ..] = *blake3::hash(format!("{index}:{user}").as_bytes()).as_bytes();
+fn candidate_id(key: &str, index: u32) -> u32 {
+    let [a, b, c, d, ..] = *blake3::hash(format!("{index}:{key}").as_bytes()).as_bytes();
     IDS.start + u32::from_le_bytes([a, b, c, d]) % (IDS.end - IDS.start)
 }
 
@@ -151,7 +207,7 @@ fn is_taken(id: u32) -> io::Result<bool> {
         || Group::from_gid(id.into())?.is_some())
 }
 
-fn create(user: &str, id: u32) -> anyhow::Result<User> {
+fn create(user: &str, key: &str, id: u32) -> anyhow::Result<User> {
     access("/etc", Access::WRITE_OK).context(
         "cannot write to /etc (a systemd unit needs ProtectSystem=yes instead of full or strict)",
     )?;
@@ -161,7 +217,7 @@ fn create(user: &str, id: u32) -> anyhow::Result<User> {
         None => run("groupadd", &["--gid", &number, &name])?,
     }
     let shell = if Path::new("/bin/bash").exists() { "/bin/bash" } else { "/bin/sh" };
-    let (home, comment) = (format!("{ROOT}/{name}"), comment(user));
+    let (home, comment) = (format!("{ROOT}/{name}"), comment(key));
     let arguments = [
         ["--uid", &number],
         ["--gid", &number],
@@ -212,21 +268,21 @@ fn create_home(User { dir, uid, gid, .. }: &User) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Identifies `user` in a passwd entry, which cannot hold every name.
-fn comment(user: &str) -> String {
-    format!("{COMMENT}{}", &blake3::hash(user.as_bytes()).to_hex()[..32])
+/// Identifies `key` in a passwd entry, which cannot hold every name.
+fn comment(key: &str) -> String {
+    format!("{COMMENT}{}", &blake3::hash(key.as_bytes()).to_hex()[..32])
 }
 
-fn belongs_to(entry: &User, user: &str) -> bool {
+fn belongs_to(entry: &User, key: &str) -> bool {
     // `chfn` lets users append further fields.
-    entry.gecos.to_bytes().starts_with(comment(user).as_bytes())
+    entry.gecos.to_bytes().starts_with(comment(key).as_bytes())
 }
 
-fn record(id: u32, user: &str) -> io::Result<()> {
+fn record(id: u32, key: &str) -> io::Result<()> {
     if record_path(id).try_exists()? {
         return Ok(());
     }
-    drigs_client::durable::replace(&record_path(id), user.as_bytes(), 0o600)
+    drigs_client::durable::replace(&record_path(id), key.as_bytes(), 0o600)
 }
 
 fn recorded_user(id: u32) -> io::Result<Option<String>> {

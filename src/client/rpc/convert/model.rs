@@ -4,7 +4,7 @@ use super::checks::{has_text, is_set, valid_weight};
 use super::wire::{Malformed, Wire, invalid};
 use crate::rpc::proto::{self, grant, rule_change::Kind};
 use drigs_core::model::{
-    AttemptId, AttemptStage, Barrier, EndReason, Ending, Gpu, GpuGrant, GpuHealth, Grant, JobId,
+    AttemptId, AttemptStage, Barrier, EndReason, Ending, Gpu, GpuGrant, GpuHealth, Grant, JobId, KnownUser,
     Placement, PlacementRule, Progress, Queue, Reservation, Role, Room, RuleChange, Rules, Slice,
     StateSet, StopReason, Tail, TaskId, TaskState, Tenancy, TokenChange, TokenHash, UserName,
     UserRule,
@@ -110,7 +110,8 @@ convert!(
 message!(Queue <=> Queue {
     priority, weight, max_gpus, open, guaranteed_gpus, users, limits, idle_gpus,
 });
-message!(Rules <=> Rules in "rules." { policy, users, bookings, settings });
+message!(Rules <=> Rules in "rules." { policy, users, bookings, settings, known_users });
+message!(KnownUser + UserName <=> KnownUser { role } + name);
 enumeration!(PlacementRule {
     FirstFit,
     BestFit,
@@ -142,6 +143,9 @@ convert!(
         Self::Book { name, booking } => Kind::Book((booking, name).to_proto()),
         Self::Unbook { name } => Kind::Unbook(name),
         Self::Set(setting) => Kind::Set(setting.to_proto()),
+        Self::Role { name, role } => {
+            Kind::Role(proto::rule_change::UserRole { name: name.to_string(), role: role.to_proto() })
+        }
     },
     |kind, field| match kind {
         Kind::Policy(policy) | Kind::FairSharePolicy(policy) => {
@@ -154,6 +158,9 @@ convert!(
             Wire::from_proto(book, field).map(|(booking, name)| Self::Book { name, booking })
         }
         Kind::Unbook(name) => Ok(Self::Unbook { name }),
+        Kind::Role(proto::rule_change::UserRole { name, role }) => {
+            Ok(Self::Role { name: UserName::new(name), role: Wire::from_proto(role, "role")? })
+        }
         Kind::Set(setting) => Wire::from_proto(setting, field).map(Self::Set),
     }
 );

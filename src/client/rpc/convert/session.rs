@@ -119,7 +119,7 @@ message!(Welcome <=> Welcome in "welcome." {
     // A lease of zero would stop every job at once.
     lease: lease_ms where is_set,
 });
-message!(Removal + UserName <=> RemovedUser { at: at_ms, last_worker } + user);
+message!(Removal + UserName <=> RemovedUser { at: at_ms, last_worker, retires_uid } + user);
 message!((u64, LogRequest) <=> OpenLog { stream, request });
 message!((Uuid, TokenHash) <=> EnrolRequest { worker, hash });
 

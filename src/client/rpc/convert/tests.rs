@@ -34,7 +34,9 @@ fn golden(message: &impl Message, expected: &Expect) {
 
 #[test]
 fn settings_round_trip() {
+    let user = |name: &str, role| (UserName::from(name), drigs_core::model::KnownUser { role });
     let rules = Rules {
+        known_users: [user("ann", None), user("bob", Some(drigs_core::model::Role::Viewer))].into(),
         settings: Settings {
             protection: true,
             storage_quota: Some(Bytes(7)),

@@ -312,6 +312,15 @@ impl Changes {
     pub async fn change_tokens(&self, change: TokenChange) -> Result<(), ApiError> {
         if let TokenChange::Create { name, grant, .. } = &change {
             check_token(name, grant).map_err(invalid)?;
+            if let Grant::Person { user, role } = grant {
+                self.replica.read_barrier().await?;
+                let own = self.replica.raft.read(|state| state.rules().present_role(user, *role));
+                if own < *role {
+                    return Err(invalid(format!(
+                        "{user} has the role {own}, and a token cannot have a higher one; to change that, run `drigs user create {user} --role {role}`"
+                    )));
+                }
+            }
         }
         self.replica.propose(Command::ChangeTokens(change)).await.map(drop)
     }

@@ -526,6 +526,7 @@ impl RuleChange {
             }
             RuleChange::Policy(_) | RuleChange::Unbook { .. } => Ok(()),
             RuleChange::Set(setting) => check_setting(setting),
+            RuleChange::Role { name, .. } => check_user(name.as_str()),
             RuleChange::User { name, rule } => {
                 check_user(name.as_str())?;
                 check_weight(rule.weight)

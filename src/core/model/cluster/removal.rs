@@ -12,6 +12,9 @@ pub struct Removal {
     pub at: Timestamp,
     /// The newest worker at that time. A later one has that user's data only if it was in the cluster before, under another id.
     pub last_worker: WorkerId,
+    /// Whether the next person with the name gets a private account with another uid.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub retires_uid: bool,
 }
 
 impl Removal {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Policy, Setting, Settings, Timestamp, UserName, WorkerId, is_default};
+use crate::model::{Policy, Role, Setting, Settings, Timestamp, UserName, WorkerId, is_default};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rules {
@@ -17,6 +17,15 @@ pub struct Rules {
     pub bookings: BTreeMap<String, Reservation>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub settings: Settings,
+    /// The users who were given a role or have lost a token, until they are removed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub known_users: BTreeMap<UserName, KnownUser>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KnownUser {
+    /// The highest role that any credential of the user has. Without one, each token has its own role.
+    pub role: Option<Role>,
 }
 
 /// One user's GPU quota and fair-share weight.
@@ -64,6 +73,11 @@ pub enum RuleChange {
     },
     /// Changes a storage or privacy setting.
     Set(Setting),
+    /// Sets a user's [role](KnownUser::role).
+    Role {
+        name: UserName,
+        role: Role,
+    },
 }
 
 impl Default for UserRule {
@@ -73,6 +87,11 @@ impl Default for UserRule {
 }
 
 impl Rules {
+    /// Returns the role that a credential of `user` has now, if it was issued with the role `issued`.
+    pub fn present_role(&self, user: &UserName, issued: Role) -> Role {
+        self.known_users.get(user).and_then(|it| it.role).map_or(issued, |own| own.min(issued))
+    }
+
     pub fn of_user(&self, user: &UserName) -> UserRule {
         self.users.get(user).cloned().unwrap_or_default()
     }

@@ -35,6 +35,9 @@ impl State {
                 return Err(Rejection::UnknownBooking(name));
             }
             RuleChange::Unbook { .. } => {}
+            RuleChange::Role { name, role } => {
+                rules.known_users.entry(name).or_default().role = Some(role);
+            }
             RuleChange::Set(Setting::ReleaseModel(name)) => {
                 drop(self.counters.model_owners.remove(&name))
             }

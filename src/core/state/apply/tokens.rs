@@ -2,6 +2,7 @@
 
 use uuid::Uuid;
 
+use crate::level::PRIVACY_LEVEL;
 use crate::model::{Grant, Millis, Timestamp, Token, TokenChange, TokenHash, TokenName};
 use crate::state::{Event, Outcome, Rejection, State};
 
@@ -20,8 +21,14 @@ impl State {
                 self.add_token(name, Token { hash, grant, created_at: now, expires_at })
             }
             TokenChange::Revoke { name } => {
-                if !self.tokens.contains(&name) {
+                let Some(token) = self.tokens.get(&name) else {
                     return Err(Rejection::UnknownToken(name));
+                };
+                // The user still owns data and grants, so the name is not free.
+                if let Grant::Person { user, .. } = &token.grant
+                    && self.counters.feature_level >= PRIVACY_LEVEL
+                {
+                    self.counters.rules.known_users.entry(user.clone()).or_default();
                 }
                 self.revoke_token(&name);
                 Ok(vec![Event::TokensChanged])

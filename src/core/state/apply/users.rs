@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::level::CLOCK_RESET_LEVEL;
+use crate::level::{CLOCK_RESET_LEVEL, PRIVACY_LEVEL};
 use crate::model::{
     Collect as _, Grant, JobId, Removal, Rules, Settings, Timestamp, UserName, WorkerId,
 };
@@ -110,17 +110,17 @@ impl State {
 
 fn remove_from_counters(counters: &mut Counters, user: UserName, at: Timestamp) {
     let Counters {
-        rules: Rules { users, bookings, settings, policy: _ },
+        rules: Rules { users, bookings, settings, known_users, policy: _ },
         model_owners,
         readers,
         removed_users,
         workers_registered,
+        feature_level,
         now: _,
         jobs_submitted: _,
         tasks_completed: _,
         tasks_failed: _,
         tasks_cancelled: _,
-        feature_level: _,
         retired_ok: _,
         doubtful_jobs: _,
         doubtful_attempts: _,
@@ -150,6 +150,7 @@ fn remove_from_counters(counters: &mut Counters, user: UserName, at: Timestamp) 
         gpus: _,
     } = settings;
     users.remove(&user);
+    known_users.remove(&user);
     user_storage_quotas.remove(&user);
     readers.retain(|_, it| {
         it.users.remove(&user);
@@ -160,7 +161,8 @@ fn remove_from_counters(counters: &mut Counters, user: UserName, at: Timestamp) 
     for (owner, _) in model_owners.values_mut().filter(|(owner, _)| *owner == user) {
         *owner = Removal::former_name(&user);
     }
-    removed_users.insert(user, Removal { at, last_worker: WorkerId(*workers_registered) });
+    let (last_worker, retires_uid) = (WorkerId(*workers_registered), *feature_level >= PRIVACY_LEVEL);
+    removed_users.insert(user, Removal { at, last_worker, retires_uid });
 }
 
 /// Never leaves the list empty, because that can mean everyone.

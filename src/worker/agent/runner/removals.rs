@@ -18,7 +18,7 @@ use crate::system::{env::JOB_USER, private_account};
 use drigs_client::rpc::{pinned_ca::fingerprint, session::Welcome, tls::Tls};
 use drigs_client::spawn_blocking;
 use drigs_core::model::{
-    Assignment, Collect as _, Problem, ProblemKind, Removal, Timestamp, UserName,
+    Assignment, Collect as _, Problem, ProblemKind, Removal, UserName,
 };
 
 pub struct Removals {
@@ -116,11 +116,11 @@ impl UserData {
             warn!(error, "cannot record which users were removed; retrying");
         }
         report.send_modify(|it| it.errors.retain(|user, _| notice.removals.contains_key(user)));
-        for (user, Removal { at, .. }) in &notice.removals {
+        for (user, removal @ Removal { at, .. }) in &notice.removals {
             if report.borrow().done.get(user) == Some(at) {
                 continue;
             }
-            let remove = |()| self.remove_once(user, *at).map_err(|error| format!("{error:#}"));
+            let remove = |()| self.remove_once(user, *removal).map_err(|error| format!("{error:#}"));
             let result = followed.clone().and_then(remove);
             report.send_modify(|Progress { done, errors }| match result {
                 Ok(()) => _ = (errors.remove(user), done.insert(user.clone(), *at)),
@@ -153,7 +153,8 @@ impl UserData {
     }
 
     /// This is the list of what a user owns on a worker.
-    fn remove_once(&self, user: &UserName, at: Timestamp) -> anyhow::Result<()> {
+    fn remove_once(&self, user: &UserName, removal: Removal) -> anyhow::Result<()> {
+        let Removal { at, retires_uid, .. } = removal;
         let (root, homes) = (self.dir.root(), self.homes()?);
         let account = || homes.map_or(Ok(None), |_| private_account::find(user.as_str()));
         let once = |place: &Path, delete: &dyn Fn() -> anyhow::Result<()>| {
@@ -173,7 +174,12 @@ impl UserData {
             Ok(data::cache::remove_user(&self.dir, user, account()?.map(|it| it.uid.as_raw()))?)
         })?;
         if let Some(homes) = homes {
-            once(homes, &|| account()?.iter().try_for_each(private_account::empty_home))?;
+            let remove = if retires_uid { private_account::delete } else { private_account::empty_home };
+            once(homes, &|| account()?.iter().try_for_each(remove))?;
+            // Also on a machine that never had the user, so that all machines agree on the next uid.
+            if retires_uid {
+                private_account::pass_name_on(user.as_str(), at)?;
+            }
         }
         change(root, DONE, |done: &mut Times| {
             done.insert(user.clone(), at);

@@ -38,7 +38,7 @@ impl Ledger {
         let is_new = !notice.cluster.union(former).any(is_known);
         let is_rebuilt = !notice.cluster.is_subset(&self.clusters);
         done.iter().for_each(|(user, at)| self.settle(user, *at));
-        for (user, Removal { at, last_worker }) in &notice.removals {
+        for (user, Removal { at, last_worker, .. }) in &notice.removals {
             // A rebuilt cluster can return to an earlier removal of the name.
             let is_superseded = self.settled.get(user).and_then(BTreeSet::last) > Some(at);
             if (is_new && notice.worker > *last_worker) || (is_rebuilt && is_superseded) {
@@ -71,7 +71,7 @@ mod tests {
     ) -> bool {
         let ann = || UserName::from("ann");
         let removal =
-            removal.map(|(at, last)| Removal { at: Timestamp(at), last_worker: WorkerId(last) });
+            removal.map(|(at, last)| Removal { at: Timestamp(at), last_worker: WorkerId(last), retires_uid: true });
         let notice = Notice {
             worker: WorkerId(worker),
             cluster: cluster.split(' ').map(String::from).collect(),
