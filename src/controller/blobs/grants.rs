@@ -4,8 +4,9 @@
 //! a tree with [`PrivateFiles`] is served as a [`Subset`], which every controller derives in the same way.
 
 use std::{
-    collections::{HashMap, HashSet},
-    sync::Arc,
+    collections::{BTreeMap, HashMap, HashSet},
+    path::Path,
+    sync::{Arc, OnceLock},
 };
 
 use bytes::Bytes;
@@ -16,16 +17,19 @@ use super::{
     node::Node,
     private_files::PrivateFiles,
     quorum,
+    uploaded_paths::UploadedPaths,
     walk::{self, Root},
 };
 use crate::{calls::replica::store_error, history::History};
-use drigs_client::api::ApiError;
+use drigs_client::api::{ApiError, ErrorKind};
 use drigs_client::blob::{Subset, Summary, Tree};
-use drigs_core::model::{self, BlobHash, BlobKey, BlobRef, TreeRef, is_default};
+use drigs_core::model::{self, BlobHash, BlobKey, BlobRef, JobId, TreeRef, is_default};
 use drigs_core::state::Rejection;
 
 /// Number of cached hashes at which the cache is emptied.
 const MAX_HASHES: usize = 1 << 20;
+/// The number of cached bytes that count as one hash.
+const BYTES_PER_HASH: usize = 128;
 
 /// A stored tree, and what another user does not get of it.
 pub type Granted = (Root, PrivateFiles);
@@ -38,8 +42,10 @@ pub struct GrantedTrees(Mutex<(HashMap<Granted, Arc<Chunks>>, usize)>);
 struct Chunks {
     summary: Summary,
     stored: HashSet<BlobHash>,
-    /// The few chunks that only the subset has. Each is derived again when it is read.
-    derived: HashSet<BlobHash>,
+    /// The chunks that only the subset has.
+    derived: BTreeMap<BlobHash, Bytes>,
+    /// A job whose upload is gone, if files were left out because they may be from it.
+    unknown_upload: Option<JobId>,
 }
 
 /// Returns what the readers of their jobs get of these uploads, in the same order.
@@ -59,10 +65,9 @@ pub async fn of_uploads(
                 archived.ok_or(Rejection::UnknownJob(job))?.spec
             }
         };
-        let private = PrivateFiles::of(&spec, kind);
-        trees.extend(
-            group.iter().map(|(_, it)| ((it.owner.clone(), it.tree.root), private.clone())),
-        );
+        trees.extend(group.iter().map(|(key, it)| {
+            ((it.owner.clone(), it.tree.root), PrivateFiles::of(&spec, key.attempt_id().task, kind))
+        }));
     }
     Ok(trees)
 }
@@ -76,7 +81,14 @@ impl GrantedTrees {
         tree: &mut TreeRef,
     ) -> Result<(), ApiError> {
         if !is_default(&granted.1) {
-            let Summary { root, size, .. } = self.chunks(node, &granted).await?.summary;
+            let chunks = self.chunks(node, &granted).await?;
+            if let Some(job) = chunks.unknown_upload {
+                let message = format!(
+                    "these files are private, because the upload of job {job} is no longer stored, and any of them may be from it. Their owner can share them with `drigs dataset create --from-job`"
+                );
+                return Err(ApiError::new(ErrorKind::Denied, message));
+            }
+            let Summary { root, size, .. } = chunks.summary;
             *tree = TreeRef { root, size: model::Bytes(size) };
         }
         Ok(())
@@ -98,8 +110,8 @@ impl GrantedTrees {
                     quorum::read(node.clone(), granted.0.0, hash).await.map_err(|it| it.error)?,
                 ));
             }
-            if chunks.derived.contains(&hash) {
-                return Ok(open(node, &granted).await?.1.and_then(|mut it| it.made.remove(&hash)));
+            if let Some(chunk) = chunks.derived.get(&hash) {
+                return Ok(Some(chunk.clone()));
             }
         }
         Ok(None)
@@ -109,17 +121,9 @@ impl GrantedTrees {
         if let Some(cached) = self.0.lock().0.get(granted) {
             return Ok(cached.clone());
         }
-        let (tree, subset) = open(node, granted).await?;
-        let all = HashSet::from_iter(walk::chunks(&tree).try_concat().await?);
-        let chunks = Arc::new(match subset {
-            None => Chunks { summary: tree.summary(), stored: all, derived: HashSet::new() },
-            Some(Subset { summary, contents, made }) => {
-                let hashes = contents.iter().map(|it| it.hash).chain(made.into_keys());
-                let (stored, derived) = hashes.partition(|it| all.contains(it));
-                Chunks { summary, stored, derived }
-            }
-        });
-        let (mut cache, count) = (self.0.lock(), chunks.stored.len() + chunks.derived.len());
+        let chunks = Arc::new(Box::pin(derive(node, granted)).await?);
+        let bytes: usize = chunks.derived.values().map(Bytes::len).sum();
+        let (mut cache, count) = (self.0.lock(), chunks.stored.len() + chunks.derived.len() + bytes / BYTES_PER_HASH);
         if cache.1 + count > MAX_HASHES {
             *cache = Default::default();
         }
@@ -129,12 +133,25 @@ impl GrantedTrees {
     }
 }
 
-async fn open(
-    node: &Arc<Node>,
-    ((owner, root), private): &Granted,
-) -> Result<(Tree, Option<Subset>), ApiError> {
+async fn derive(node: &Arc<Node>, ((owner, root), private): &Granted) -> Result<Chunks, ApiError> {
     let tree = Tree::open(&walk::reader_of(node.clone(), owner.clone()), *root).await?;
-    let subset =
-        if is_default(private) { None } else { tree.without(&|it| private.contains(it)).await? };
-    Ok((tree, subset))
+    let uploads = match private.uploads {
+        Some((task, kind)) => Some((UploadedPaths::of(node, owner, task).await?, kind)),
+        None => None,
+    };
+    let unknown = OnceLock::new();
+    let is_private = |path: &Path| {
+        private.contains(path)
+            || uploads.as_ref().is_some_and(|(paths, kind)| {
+                paths.contains(*kind, path).inspect_err(|job| _ = unknown.set(*job)).unwrap_or(true)
+            })
+    };
+    let subset = if is_default(private) { None } else { tree.without(&is_private).await? };
+    let unknown_upload = unknown.get().copied();
+    let all = HashSet::from_iter(walk::chunks(&tree).try_concat().await?);
+    let Some(Subset { summary, contents, made }) = subset else {
+        return Ok(Chunks { summary: tree.summary(), stored: all, derived: BTreeMap::new(), unknown_upload });
+    };
+    let stored = contents.iter().map(|it| it.hash).filter(|it| all.contains(it)).collect();
+    Ok(Chunks { summary, stored, derived: made, unknown_upload })
 }

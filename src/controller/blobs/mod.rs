@@ -34,6 +34,7 @@ mod repository;
 mod search;
 mod service;
 mod shared_datasets;
+mod uploaded_paths;
 mod verify;
 mod walk;
 

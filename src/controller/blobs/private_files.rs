@@ -1,11 +1,11 @@
-//! The files of a job's trees that its owner has not named, or that can hold its variables or secrets. The job's
-//! [readers](drigs_core::model::Readers) do not get them.
+//! The files of a job's trees that were uploaded, that its owner has not named, or that can hold its variables or secrets. The
+//! job's [readers](drigs_core::model::Readers) do not get them.
 
 use std::path::{Path, PathBuf};
 
-use drigs_client::blob::{SNAPSHOT_ARTIFACTS, SNAPSHOT_OTHER, SNAPSHOT_RESULTS, relative_path};
+use drigs_client::blob::{SNAPSHOT_ARTIFACTS, SNAPSHOT_MANIFEST, SNAPSHOT_OTHER, SNAPSHOT_RESULTS, relative_path};
 use drigs_core::model::{
-    BlobKind, JobSpec,
+    BlobKind, JobSpec, TaskId,
     submit_context::{SCRIPT, SUBMIT_DIR, script::original_path},
 };
 
@@ -17,10 +17,19 @@ pub struct PrivateFiles {
     scripts: Vec<PathBuf>,
     /// Set for a tree of files that the owner has not named. Only those below these directories are not private.
     named: Option<Vec<PathBuf>>,
+    /// Set if the tree can have [uploaded paths](super::uploaded_paths): its task and kind.
+    pub uploads: Option<(TaskId, BlobKind)>,
 }
 
 impl PrivateFiles {
-    pub fn of(spec: &JobSpec, kind: BlobKind) -> PrivateFiles {
+    pub fn of(spec: &JobSpec, task: TaskId, kind: BlobKind) -> PrivateFiles {
+        let remote = spec.remote();
+        let has_uploads = (spec.has_files() || remote.resume.is_some() || !remote.inputs.is_empty())
+            && matches!(kind, BlobKind::Artifacts | BlobKind::Checkpoint);
+        PrivateFiles { uploads: has_uploads.then_some((task, kind)), ..PrivateFiles::in_spec(spec, kind) }
+    }
+
+    fn in_spec(spec: &JobSpec, kind: BlobKind) -> PrivateFiles {
         let is_named = |path: &PathBuf| {
             spec.remote()
                 .artifacts
@@ -42,6 +51,7 @@ impl PrivateFiles {
                     has_results: true,
                     scripts: Vec::from_iter(artifact),
                     named: Some(named.collect()),
+uploads: None,
                 }
             }
             BlobKind::Checkpoint => {
@@ -52,12 +62,14 @@ impl PrivateFiles {
                     has_results: true,
                     scripts: own.into_iter().chain(artifact).collect(),
                     named: None,
+uploads: None,
                 }
             }
             BlobKind::Files | BlobKind::Log => PrivateFiles::default(),
         }
     }
 
+    /// Whether `path` is private for another reason than that it was uploaded.
     pub fn contains(&self, path: &Path) -> bool {
         let path = path.strip_prefix(SNAPSHOT_OTHER).unwrap_or(path);
         // A worker can also run a hidden copy beside the script.
@@ -66,7 +78,10 @@ impl PrivateFiles {
                 [path, script].map(|it| it.file_name().unwrap_or_default().as_encoded_bytes());
             own.starts_with(b".drigs-") && own.ends_with(name) && path.parent() == script.parent()
         };
+        // The manifest names files and the targets of links.
+        let has_manifest = self.uploads.is_some_and(|(_, kind)| kind == BlobKind::Checkpoint);
         (self.has_results && path.starts_with(SNAPSHOT_RESULTS))
+            || (has_manifest && path == Path::new(SNAPSHOT_MANIFEST))
             || self.named.as_ref().is_some_and(|all| !all.iter().any(|it| path.starts_with(it)))
             || self.scripts.iter().any(|it| path == it || is_copy_of(it))
     }
@@ -93,7 +108,7 @@ mod tests {
             let mut spec = JobSpec { env, ..JobSpec::default() };
             spec.remote_mut().artifacts.push(artifact.into());
             let paths = "run.sh a/run.sh a/.drigs-1-run.sh a/model .drigs-results/results.json .drigs-artifacts/a/run.sh .drigs-other/.drigs-artifacts/a/run.sh";
-            let files = PrivateFiles::of(&spec, kind);
+            let files = PrivateFiles::in_spec(&spec, kind);
             Vec::from_iter(paths.split(' ').filter(|it| files.contains(Path::new(it)))).join(" ")
         };
         for typed in ["a/run.sh", "./a/run.sh", "/p/a/run.sh"] {
