@@ -52,7 +52,9 @@ impl Login {
         }
         let name =
             self.person.as_ref().map_or_else(|| current_user().to_string(), |it| it.name.clone());
-        let line = output(&mut cluster.drigs(["user", "create", &name, "--role=admin", "--existing"])).await?;
+        let line =
+            output(&mut cluster.drigs(["user", "create", &name, "--role=admin", "--existing"]))
+                .await?;
         self.run(cluster::drigs(layout, ["login"]).env("DRIGS_LOGIN", line.trim())).await?;
         note(format!("logged in {name} as an admin; `drigs user create NAME` invites others"));
         Ok(())

@@ -119,7 +119,6 @@ class ExistingLab(MachinesTest):
         self.assertIn("denied", a.error("run", "--user=ann", "--", "cat", "/var/lib/drigs-users/drigs-bob/file"))
 
         a.drigs("run", "--user=cat", "--", "sh", "-c", "echo new >~/file")
-        a.add_user("cat")
         a.drigs("user", "delete", "cat", "--yes")
         wait_for("the home to be emptied", lambda: a.shell("find /var/lib/large/drigs/job-homes -name file").count("file") == 1)
         self.assertIn("/job-tmp ", a.shell("cat /proc/self/mountinfo"))

@@ -59,6 +59,22 @@ class Accounts(ClusterTest):
             self.restart(worker, deletion)
             self.assertEqual(self.job(worker, "ann", script), expected)
 
+    def test_the_next_person_with_a_name_gets_another_uid_on_every_worker(self):
+        """systemd/systemd#15802: a new user with a deleted user's uid could read that user's files."""
+        first = self.machine()
+        bystander, uids = self.job(first, "kim", "touch ~/mine; id -u"), set()
+        for _ in range(3):
+            if uids:
+                self.cluster.drigs("user", "delete", "joe", "--yes")
+            script = "for it in /var/tmp/joe.* ~/mine; do test ! -r $it; done; mktemp /var/tmp/joe.XXX >~/mine; id -un; id -u"
+            name, uid = self.job(first, "joe", script).split()
+            self.assertEqual((name, uid in uids), ("drigs-joe", False))
+            uids.add(uid)
+        self.restart(first, "true")
+        self.assertEqual(self.job(first, "joe", "test -s ~/mine; id -u"), uid)
+        self.assertEqual(self.job(self.machine(), "joe", "id -u"), uid)
+        self.assertEqual(self.job(first, "kim", "test -e ~/mine; id -u"), bystander)
+
     def test_an_account_has_a_substitute_until_its_home_exists(self):
         """pam_mkhomedir acts only at a login (SSSD/sssd#5240). Root may be refused a home that exists (gravitational/teleport#10177)."""
         accounts = "useradd -l -u 41000 -d /var/lib/eve eve; useradd -l -u 41001 -d /var/lib/nfs/group/bob bob"

@@ -1,9 +1,11 @@
 """A reader of a job can read that job and use it as an input, and can read nothing else and change nothing."""
 
 import json
+import tempfile
+from pathlib import Path
 from urllib.parse import quote
 
-from project_helpers import ProjectTest, sh
+from project_helpers import ProjectTest, drigs, sh
 
 WORK = """mkdir out; head -c 3M /dev/urandom >out/big; echo $1 | tee out/name $DRIGS_CHECKPOINT_DIR/last.ckpt
 echo '{"loss": 0.125}' >$DRIGS_RESULTS_FILE"""
@@ -80,6 +82,47 @@ class Grants(ProjectTest):
         cluster.drigs("release", late, token=bob)
         self.finish(late, "FAILED")
         self.assertIn("private", cluster.drigs("explain", late, token=bob).stdout)
+
+    def files_for_bob(self, job, *flags):
+        """Returns the names of the files that the reader gets, which are the same from the CLI and from Python."""
+        self.finish(job)
+        self.assertEqual(self.cluster.drigs("grant", job, "bob").stderr, "")
+        copy = Path(tempfile.mkdtemp(dir=self.cluster.dir))
+        self.cluster.drigs("cp", *flags, f"{job}:", copy / "cli", token=self.bob)
+        drigs.Client(self.cluster.controllers[0].url, self.bob).download(job, "", copy / "python", checkpoint=bool(flags))
+        found = [sorted(str(it.relative_to(top)) for it in top.rglob("*") if not it.is_dir()) for top in (copy / "cli", copy / "python")]
+        self.assertEqual(*found)
+        return " ".join(found[0])
+
+    def test_a_reader_gets_no_uploaded_path(self):
+        """actions/upload-artifact#599: storing the whole directory published its credentials. Hiding all dot files broke other users."""
+        cluster, script = self.cluster, "echo new | tee out/model out/changed .coverage >/dev/null"
+        self.write({".env": "key", "out/changed": "key", "out/config": "key"})
+        (self.dir / "link").symlink_to(".env")
+        job = cluster.submit("--files", ".", "--artifacts", ".", "--checkpoint-sync", "--checkpoint-dir", "out", *sh(script))
+        self.assertEqual(self.files_for_bob(job), ".coverage out/model")
+        self.assertRegex(self.files_for_bob(job, "--checkpoint"), r"^(\S*(\.coverage|model) ?)+$")
+        self.assertEqual(cluster.drigs("cp", f"{job}:.env", "-").stdout, "key")
+        named = cluster.submit("--files", ".", "--artifacts", ".env", "--artifacts", "out/model", *sh(script))
+        self.assertEqual(self.files_for_bob(named), "out/model")
+
+        # These jobs get the files without uploading them.
+        self.new_directory()
+        self.write({"own": "key"})
+        resumed = cluster.json("rerun", job, "--resume", "--files", ".")["job_id"]
+        self.assertEqual(self.files_for_bob(resumed), ".coverage out/model")
+        self.assertRegex(self.files_for_bob(resumed, "--checkpoint"), r"^(\S*(\.coverage|model) ?)+$")
+        taking = ["--files", ".", "--artifacts", ".", "--input", f"{job}=in", *sh("cp in/out/model made")]
+        before, after = cluster.submit(*taking), cluster.submit(*taking)
+        self.assertEqual(self.files_for_bob(before), "in/.coverage in/out/model made")
+
+        self.finish(after)
+        cluster.drigs("storage", "delete", job)
+        self.assertEqual(self.files_for_bob(after), "made")
+        cluster.drigs("storage", "delete", "--kind", "files", late := self.work("model-late"))
+        cluster.drigs("grant", late, "bob")
+        self.assertIn("no longer stored", cluster.error("cp", f"{late}:out/name", "-", token=self.bob))
+        self.assertIn("model-late", cluster.drigs("logs", late, token=self.bob).stdout)
 
     def test_the_deletion_of_a_user_ends_both_directions(self):
         """Scille/parsec-cloud#334: a workspace could be shared with a revoked user."""

@@ -160,7 +160,8 @@ class LocalEdits(OutputTest):
         self.cluster.drigs("cp", f"{job}:", "fetched", token=self.bob)
         self.edit("fetched")
         self.assertIn("only the job's owner can tell", self.cluster.error("cp", f"{job}:", "fetched", token=self.bob))
-        self.assertEqual(self.contents("fetched"), ["local", "local", "local", "uploaded"])
+        kept = {it.name: it.read_text() for it in (self.dir / "fetched/src").iterdir()}
+        self.assertEqual(kept, dict.fromkeys(["changed", "copy", "edited"], "local"))
 
     def test_a_job_without_an_upload_replaces_files(self) -> None:
         self.finish(job := self.cluster.submit("--artifacts", "out", *sh("echo job >out")))

@@ -27,7 +27,7 @@ class PrivateValues(ProjectTest):
         entry = {"entrypoint": WORK, "env": {"KEY": "sesame-job-file"}}
         self.write(
             {
-                "code": "",
+                "code": "sesame-code",
                 "drigs.sh": f"#!/bin/sh -e\n#DRIGS --env KEY=sesame-line\n{WORK}",
                 "sub/slurm.sh": f"#!/bin/bash -e\n#SBATCH --export=ALL,KEY=sesame-sbatch\n{WORK}",
                 "first.sh": f"#!/usr/bin/env -S KEY=sesame-first-line sh -e\n{WORK}",
@@ -90,14 +90,13 @@ class PrivateValues(ProjectTest):
             stranger = cluster.token("cy")
         wait_for("a ready worker", lambda: cluster.json("status")["workers_ready"])
         stored, jobs = self.submit_in_every_way()
-        # The last of them has restored another job's whole directory.
-        self.assertEqual([job for job in jobs if cluster.drigs("grant", job, "bob").stderr], stored[-1:])
+        self.assertEqual([job for job in jobs if cluster.drigs("grant", job, "bob").stderr], [])
 
         # The same search finds the values for their owner, whose copies are unchanged.
         script = stored[3]
         own = dict(self.fetch([script], self.ann))
         for source in f"-o json cp --checkpoint {script}: -", f"/v1/jobs/{script}/artifacts/download?kind=checkpoint":
-            self.assertEqual(set(re.findall(rb"sesame-\w+", own[source])), {b"sesame-line", b"sesame-secret"})
+            self.assertEqual(set(re.findall(rb"sesame-\w+", own[source])), {b"sesame-code", b"sesame-line", b"sesame-secret"})
         for token in stranger, self.bob:
             seen = dict(self.fetch(jobs, token))
             self.assertEqual({source: found for source, it in seen.items() if (found := re.findall(rb".{0,80}sesame-\w+", it))}, {})
@@ -107,10 +106,7 @@ class PrivateValues(ProjectTest):
 
         self.write({"own": "KEY=1"})
         taken = cluster.submit("--files", ".", "--input", f"{script}=in", *sh("echo got $(find in -type f | sort)"), token=self.bob)
-        self.assertEqual(self.got(taken), ["in/code in/out/model"])
-        for flags in ["--artifacts", "."], ["--checkpoint-sync", "--checkpoint-dir", "."]:
-            whole = cluster.submit("--hold", "--files", ".", "--input", script, *flags, "--", "true")
-            self.assertRegex(cluster.drigs("grant", whole, "bob").stderr, f"submitted files, such as `own`.*\n.*got from job {script}")
+        self.assertEqual(self.got(taken), ["in/out/model"])
         with self.as_admin():
             cluster.drigs("settings", "set", "--private-jobs", "false")
         self.assertIn("every user of this cluster sees", cluster.drigs("grant", script, "cy").stderr)

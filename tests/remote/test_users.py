@@ -30,7 +30,7 @@ class Users(ClusterTest):
         self.assertRegex(cy.drigs("slurm", "srun", DRIGS, "whoami").stdout, r"User +cy\nRole +user\nCredential +token of attempt")
         self.assertIsNotNone(self.users()["cy"]["expires_at"])
         self.assertIn("drigs token delete cy-", cluster.drigs("user", "create", "cy", "--role", "viewer").stderr)
-        self.assertRegex(cluster.drigs("user", "list").stdout, r"\ncy +user +2 +never")
+        self.assertRegex(cluster.drigs("user", "list").stdout, r"\ncy +viewer +2 +never")
         for user, args, expected in [
             (ada, ["delete", "ada", "--yes"], "cannot remove yourself"),
             (ada, ["delete", "c", "--yes"], "no user `c`"),
@@ -62,13 +62,13 @@ class Users(ClusterTest):
         removal = cluster.spawn(DRIGS, "user", "delete", "ann", stdin=terminal, stderr=subprocess.PIPE)
         self.assertTrue(any("waiting for 1 job" in line for line in removal.stderr))
         removal.kill()
-        self.assertIn("first run `drigs user delete ann`", cluster.drigs("user", "create", "ann").stderr)
-        self.assertNotIn("before", cluster.drigs("user", "create", "an").stderr)
+        self.assertIn("first run `drigs user delete ann`", cluster.error("user", "create", "ann"))
+        cluster.drigs("user", "create", "an")
         cluster.drigs("user", "delete", "ann", "--yes")
         self.assertEqual(cluster.state(running), "CANCELLED")
         self.assertNotIn("ann", self.users())
 
-        self.assertNotIn("before", cluster.drigs("user", "create", "ann").stderr)
+        cluster.drigs("user", "create", "ann")
         self.assertEqual(ann.drigs("whoami", check=False).returncode, 5)
         for command in (["jobs"], ["slurm", "squeue"]):
             self.assertIn("ask an admin for a new `drigs login` line", ann.error(*command))

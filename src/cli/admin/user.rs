@@ -22,8 +22,8 @@ use drigs_client::api::{
 use drigs_client::rpc::join::Audience;
 use drigs_core::level::PRIVACY_LEVEL;
 use drigs_core::model::{
-    Bytes, Grant, JobId, KnownUser, Millis, Role, RuleChange, Timestamp, TokenChange, TokenName, UserName, check_user,
-    counted,
+    Bytes, Grant, JobId, KnownUser, Millis, Role, RuleChange, Timestamp, TokenChange, TokenName,
+    UserName, check_user, counted,
 };
 
 const PAGE_SIZE: u32 = 1000;
@@ -141,7 +141,12 @@ async fn add(args: AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     install_line::show(invitation, &line, result, session).await
 }
 
-async fn set_role(name: &UserName, role: Role, is_lower: bool, session: &mut Session<'_>) -> Result<(), Failure> {
+async fn set_role(
+    name: &UserName,
+    role: Role,
+    is_lower: bool,
+    session: &mut Session<'_>,
+) -> Result<(), Failure> {
     if is_lower && whoami::fetch(session).await?.user.as_ref() == Some(name) {
         return Err(Failure::failed(format!(
             "you are logged in as {name}, and cannot lower your own role; ask another admin, or get a weaker token from `drigs token create`"
@@ -287,10 +292,11 @@ impl Owner<'_> {
 
     /// Returns the user's role or, without one, the highest of the tokens.
     async fn role(&self) -> Result<Option<Role>, Failure> {
-        let roles = self.api.tokens(Linearizable).await?.into_iter().filter_map(|it| match it.grant {
-            Grant::Person { user, role } if user == *self.name => Some(role),
-            _ => None,
-        });
+        let roles =
+            self.api.tokens(Linearizable).await?.into_iter().filter_map(|it| match it.grant {
+                Grant::Person { user, role } if user == *self.name => Some(role),
+                _ => None,
+            });
         Ok(self.record().await?.and_then(|it| it.role).or(roles.max()))
     }
 

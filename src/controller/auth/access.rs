@@ -11,8 +11,8 @@ use crate::{
     secrets::job_tokens::JobIdentity,
 };
 use drigs_client::api::{
-    Answer, Api, ApiError, Call, CallInfo, CallKind, Consistency, ErrorKind, Handler, Reply, SubmitRequest,
-    Submitted,
+    Answer, Api, ApiError, Call, CallInfo, CallKind, Consistency, ErrorKind, Handler, Reply,
+    SubmitRequest, Submitted,
 };
 use drigs_core::model::{
     BlobKind, Readers, Role, Sort as _, Timestamp, TokenName, UserName, submit_context,
@@ -85,7 +85,8 @@ impl Access {
 
     async fn serve(mut self, mut call: Call) -> Result<Reply, ApiError> {
         self.refresh()?;
-        let log_of = if let Call::ReadLog { request } = &call { Some(request.task.job) } else { None };
+        let log_of =
+            if let Call::ReadLog { request } = &call { Some(request.task.job) } else { None };
         let mut info = call.info();
         let result = match self.authorize_call(&mut call, &info).await {
             Ok(()) => {
@@ -323,7 +324,7 @@ impl Caller {
                 "the role {needed} is required to {action}, and a job's token never has that role; use your own token"
             )),
             Caller::Job(JobIdentity { user, role, .. }) if *role < needed => denied(format!(
-                "this job may not {action}, because its owner {user} is now a viewer, or all tokens of {user} were revoked or have expired; ask an admin for a new login"
+                "this job may not {action}, because all tokens of its owner {user} were revoked or have expired, or {user} is now a viewer; ask an admin for another"
             )),
             Caller::Person { .. } | Caller::LocalUser { .. } | Caller::Job(_) | Caller::Cluster => {
                 Ok(())

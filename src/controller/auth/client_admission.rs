@@ -93,7 +93,9 @@ impl Handler for ClientApi {
         Box::pin(async move {
             let mut reply = reply.await?;
             let principal = principal.present()?;
-            if let (Reply::ListBlobs(page), Some(user)) = (&mut reply, principal.caller()?.restricted_to()) {
+            if let (Reply::ListBlobs(page), Some(user)) =
+                (&mut reply, principal.caller()?.restricted_to())
+            {
                 storage.restrict(page, user).await?;
             }
             Ok(reply)

@@ -161,7 +161,8 @@ impl Principal {
         check: impl Fn(&Principal) -> Result<(), ApiError> + Send + 'static,
     ) -> BoxFuture<'static, ApiError> {
         let is_worker = self.worker().is_some() || self.is_cluster();
-        let mut ticks = interval(if is_worker { WORKER_RECHECK_INTERVAL } else { RECHECK_INTERVAL });
+        let mut ticks =
+            interval(if is_worker { WORKER_RECHECK_INTERVAL } else { RECHECK_INTERVAL });
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let this = self.clone();
         Box::pin(poll_fn(move |context| {

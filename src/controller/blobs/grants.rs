@@ -84,7 +84,7 @@ impl GrantedTrees {
             let chunks = self.chunks(node, &granted).await?;
             if let Some(job) = chunks.unknown_upload {
                 let message = format!(
-                    "these files are private, because the upload of job {job} is no longer stored, and any of them may be from it. Their owner can share them with `drigs dataset create --from-job`"
+                    "these files are private, because the upload of job {job} is no longer stored, and any of them may be from it. Their owner can share them with `drigs dataset create NAME --from-job JOB:PATH --shared`"
                 );
                 return Err(ApiError::new(ErrorKind::Denied, message));
             }
@@ -123,7 +123,8 @@ impl GrantedTrees {
         }
         let chunks = Arc::new(Box::pin(derive(node, granted)).await?);
         let bytes: usize = chunks.derived.values().map(Bytes::len).sum();
-        let (mut cache, count) = (self.0.lock(), chunks.stored.len() + chunks.derived.len() + bytes / BYTES_PER_HASH);
+        let (mut cache, count) =
+            (self.0.lock(), chunks.stored.len() + chunks.derived.len() + bytes / BYTES_PER_HASH);
         if cache.1 + count > MAX_HASHES {
             *cache = Default::default();
         }
@@ -150,7 +151,12 @@ async fn derive(node: &Arc<Node>, ((owner, root), private): &Granted) -> Result<
     let unknown_upload = unknown.get().copied();
     let all = HashSet::from_iter(walk::chunks(&tree).try_concat().await?);
     let Some(Subset { summary, contents, made }) = subset else {
-        return Ok(Chunks { summary: tree.summary(), stored: all, derived: BTreeMap::new(), unknown_upload });
+        return Ok(Chunks {
+            summary: tree.summary(),
+            stored: all,
+            derived: BTreeMap::new(),
+            unknown_upload,
+        });
     };
     let stored = contents.iter().map(|it| it.hash).filter(|it| all.contains(it)).collect();
     Ok(Chunks { summary, stored, derived: made, unknown_upload })

@@ -3,7 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
-use drigs_client::blob::{SNAPSHOT_ARTIFACTS, SNAPSHOT_MANIFEST, SNAPSHOT_OTHER, SNAPSHOT_RESULTS, relative_path};
+use drigs_client::blob::{
+    SNAPSHOT_ARTIFACTS, SNAPSHOT_MANIFEST, SNAPSHOT_OTHER, SNAPSHOT_RESULTS, relative_path,
+};
 use drigs_core::model::{
     BlobKind, JobSpec, TaskId,
     submit_context::{SCRIPT, SUBMIT_DIR, script::original_path},
@@ -24,9 +26,13 @@ pub struct PrivateFiles {
 impl PrivateFiles {
     pub fn of(spec: &JobSpec, task: TaskId, kind: BlobKind) -> PrivateFiles {
         let remote = spec.remote();
-        let has_uploads = (spec.has_files() || remote.resume.is_some() || !remote.inputs.is_empty())
-            && matches!(kind, BlobKind::Artifacts | BlobKind::Checkpoint);
-        PrivateFiles { uploads: has_uploads.then_some((task, kind)), ..PrivateFiles::in_spec(spec, kind) }
+        let has_uploads =
+            (spec.has_files() || remote.resume.is_some() || !remote.inputs.is_empty())
+                && matches!(kind, BlobKind::Artifacts | BlobKind::Checkpoint);
+        PrivateFiles {
+            uploads: has_uploads.then_some((task, kind)),
+            ..PrivateFiles::in_spec(spec, kind)
+        }
     }
 
     fn in_spec(spec: &JobSpec, kind: BlobKind) -> PrivateFiles {
@@ -51,7 +57,7 @@ impl PrivateFiles {
                     has_results: true,
                     scripts: Vec::from_iter(artifact),
                     named: Some(named.collect()),
-uploads: None,
+                    uploads: None,
                 }
             }
             BlobKind::Checkpoint => {
@@ -62,7 +68,7 @@ uploads: None,
                     has_results: true,
                     scripts: own.into_iter().chain(artifact).collect(),
                     named: None,
-uploads: None,
+                    uploads: None,
                 }
             }
             BlobKind::Files | BlobKind::Log => PrivateFiles::default(),

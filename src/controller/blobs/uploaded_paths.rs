@@ -40,7 +40,11 @@ struct Place(Vec<(PathBuf, bool)>);
 struct Paths(HashSet<PathBuf>);
 
 impl UploadedPaths {
-    pub async fn of(node: &Arc<Node>, owner: &UserName, task: TaskId) -> Result<UploadedPaths, ApiError> {
+    pub async fn of(
+        node: &Arc<Node>,
+        owner: &UserName,
+        task: TaskId,
+    ) -> Result<UploadedPaths, ApiError> {
         let (mut found, mut stored) = (UploadedPaths::default(), HashMap::new());
         // Each with whether it is a whole job that is an input.
         let (mut todo, mut seen) = (vec![(task, Place::default(), false)], HashSet::new());
@@ -149,9 +153,12 @@ async fn list(
     stored: &mut HashMap<BlobHash, Arc<HashSet<PathBuf>>>,
 ) -> Result<Option<Arc<HashSet<PathBuf>>>, ApiError> {
     let Some(tree) = spec.remote().files else {
-        let Some(packed) = spec.files.as_ref().and_then(|it| it.packed.clone()) else { return Ok(None) };
+        let Some(packed) = spec.files.as_ref().and_then(|it| it.packed.clone()) else {
+            return Ok(None);
+        };
         let read = blob::on_thread(move || {
-            let mut archive = zstd::Decoder::new(&packed[..]).map_err(|it| blob::Error::Corrupt(it.to_string()))?;
+            let mut archive = zstd::Decoder::new(&packed[..])
+                .map_err(|it| blob::Error::Corrupt(it.to_string()))?;
             let mut paths = Paths::default();
             blob::read_tar(&mut archive, Limits::default(), &mut paths).map(|()| paths)
         });
@@ -163,7 +170,8 @@ async fn list(
         return Ok(known);
     }
     let opened = Tree::open(&walk::reader_of(node.clone(), user.clone()), tree.root).await?;
-    let paths: Arc<HashSet<_>> = Arc::new(opened.entries().map_ok(|it| it.entry.path).try_collect().await?);
+    let paths: Arc<HashSet<_>> =
+        Arc::new(opened.entries().map_ok(|it| it.entry.path).try_collect().await?);
     stored.insert(tree.root, paths.clone());
     Ok(Some(paths))
 }
@@ -183,8 +191,16 @@ mod tests {
             checkpoint_dirs: ["ckpt".into()].into(),
         };
         for (kind, private, public) in [
-            (BlobKind::Artifacts, ".env ckpt/base in/.env sweep/7/.env old/a", "ckpt/new a/.env base sweep/.env older"),
-            (BlobKind::Checkpoint, "base .drigs-artifacts/.env .drigs-other/base", "new .env .drigs-artifacts/base"),
+            (
+                BlobKind::Artifacts,
+                ".env ckpt/base in/.env sweep/7/.env old/a",
+                "ckpt/new a/.env base sweep/.env older",
+            ),
+            (
+                BlobKind::Checkpoint,
+                "base .drigs-artifacts/.env .drigs-other/base",
+                "new .env .drigs-artifacts/base",
+            ),
         ] {
             let all = private.split(' ').chain(public.split(' '));
             let found = all.filter(|it| uploaded.contains(kind, Path::new(it)).unwrap());

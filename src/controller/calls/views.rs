@@ -14,10 +14,9 @@ use drigs_client::api::{
     WorkerView,
 };
 use drigs_core::model::{
-    Grant,
-    Attempt, Bytes, Collect as _, Deadline, Ending, Gpu, GpuHealth, GpuUsage, Job, JobId, JobSpec,
-    Link, Millis, Mode, Sweep, Task, TaskId, TaskState, TaskStatus, Tenancy, Timestamp, Token,
-    TokenName, VramGuard, Worker, WorkerId,
+    Attempt, Bytes, Collect as _, Deadline, Ending, Gpu, GpuHealth, GpuUsage, Grant, Job, JobId,
+    JobSpec, Link, Millis, Mode, Sweep, Task, TaskId, TaskState, TaskStatus, Tenancy, Timestamp,
+    Token, TokenName, VramGuard, Worker, WorkerId,
     submit_context::{SUBMIT_DIR, display_command},
 };
 use drigs_core::scheduler::{MeasuredVram, Reasons, View};

@@ -53,7 +53,10 @@ impl Authenticator {
                 let detail = "cross-origin request refused: a browser session is valid only on the service's own pages; send a token instead of the cookie";
                 return Err(Problem::new(ErrorKind::Denied, detail));
             }
-            let principal = session.principal.present().map_err(|error| Problem::unauthorized(error.message))?;
+            let principal = session
+                .principal
+                .present()
+                .map_err(|error| Problem::unauthorized(error.message))?;
             return Ok(Client { principal, scope: Some(session.owner) });
         }
         let mut credentials = credentials(request);

@@ -240,7 +240,8 @@ impl Proxy {
                 None => error.into(),
             })?;
             client.authorize(&service)?;
-            self.state.lock().call = Some((client.principal.clone(), service.private_to().cloned()));
+            self.state.lock().call =
+                Some((client.principal.clone(), service.private_to().cloned()));
             self.audit(&client.principal, &service.prefix);
             let waker = service.waker.as_ref().filter(|_| !is_probe);
             let picked = service.pick(&overloaded).filter(|_| tries < MAX_TRIES || waker.is_some());

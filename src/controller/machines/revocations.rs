@@ -59,7 +59,7 @@ pub fn problem(state: &State) -> Option<Problem> {
         "a rebuild has brought back jobs or data of the removed user {user}, whose logins stay revoked"
     );
     let remedy = format!(
-        "`drigs user delete {user}` deletes them for good; `drigs user create {user}` gives them to that login"
+        "`drigs user delete {user}` deletes them for good; `drigs user create {user} --existing` gives them to that login"
     );
     Some(Problem::new(ProblemKind::Removal, cause, remedy))
 }

@@ -106,7 +106,8 @@ impl Relay {
         request: &StreamRequest,
         origin: Origin<'_>,
     ) -> Result<Duplex, ApiError> {
-        let Destination { worker, owner, names_owner } = self.authorize(request, origin.client()).await?;
+        let Destination { worker, owner, names_owner } =
+            self.authorize(request, origin.client()).await?;
         let client = origin.client();
         let permit =
             self.limits.acquire(client.and_then(Principal::user), worker, &request.target)?;
@@ -145,7 +146,8 @@ impl Relay {
         if let Some(client) = client.as_ref().filter(|it| !it.is_attempt(*id)) {
             client.require(Role::User, action(target))?;
         }
-        let check_owner = |owner: &UserName| client.iter().try_for_each(|it| check_owner(it, request, owner));
+        let check_owner =
+            |owner: &UserName| client.iter().try_for_each(|it| check_owner(it, request, owner));
         let no_node = |nodes: usize| {
             let (job, last) = (id.task.job, nodes.saturating_sub(1));
             let message = format!("job {job} has no node {node}; its last node is {last}");
@@ -161,7 +163,11 @@ impl Relay {
             let part =
                 attempt.parts.get(*node as usize).ok_or_else(|| no_node(attempt.parts.len()))?;
             let worker = self.raft.read(|state| directories::worker(state, *id, &attempt, part))?;
-            return Ok(Destination { worker, owner, names_owner: part.status != PartStatus::Assigned });
+            return Ok(Destination {
+                worker,
+                owner,
+                names_owner: part.status != PartStatus::Assigned,
+            });
         }
         let attempt = attempts::find(&self.raft, *id).await?;
         check_owner(&attempt.owner)?;
@@ -249,7 +255,11 @@ impl StreamHandler for Relay {
     }
 }
 
-fn check_owner(client: &Principal, request: &StreamRequest, owner: &UserName) -> Result<(), ApiError> {
+fn check_owner(
+    client: &Principal,
+    request: &StreamRequest,
+    owner: &UserName,
+) -> Result<(), ApiError> {
     // A job can always reach its own nodes, so that its steps keep working when its owner's tokens expire.
     if client.is_attempt(request.attempt) {
         return Ok(());

@@ -134,7 +134,9 @@ fn key(user: &str) -> io::Result<String> {
 
 fn removed_at(user: &str) -> io::Result<Option<u64>> {
     let path = removal_path(user);
-    let damaged = |_| io::Error::other(format!("{} is damaged; delete it and restart the worker", path.display()));
+    let damaged = |_| {
+        io::Error::other(format!("{} is damaged; delete it and restart the worker", path.display()))
+    };
     read_optional(&path)?.map(|it| it.parse().map_err(damaged)).transpose()
 }
 

@@ -1,6 +1,7 @@
 //! Sends unauthorized and malformed requests to every route and call of a real cluster. All must be rejected and leave the state
 //! unchanged.
 
+mod promise;
 mod requests;
 mod slow;
 mod surface;

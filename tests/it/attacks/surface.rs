@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::SocketAddr};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use drigs_core::model::Role;
+use drigs_core::model::{JobId, Role};
 use serde_json::Value;
 use tonic::Code;
 
@@ -39,11 +39,11 @@ enum Required {
 }
 
 /// One line of `surface.txt`.
-struct Row {
+pub struct Row {
     required: Required,
     /// `GET /v1/jobs`, or `Controller/ListJobs`.
-    endpoint: String,
-    body: String,
+    pub endpoint: String,
+    pub body: String,
 }
 
 const TABLE: &str = include_str!("surface.txt");
@@ -65,7 +65,7 @@ impl Required {
 }
 
 impl Row {
-    fn parse(line: &str) -> Row {
+    pub fn parse(line: &str) -> Row {
         let (required, rest) = line.split_once(' ').expect("WHO WHAT");
         let required = match required {
             "worker" => Required::Worker,
@@ -79,28 +79,38 @@ impl Row {
         Row { required, endpoint: endpoint.trim().to_owned(), body }
     }
 
-    fn is_route(&self) -> bool {
+    /// Returns the endpoint with values for its parameters.
+    pub fn endpoint_for(&self, job: JobId) -> String {
+        let endpoint =
+            self.endpoint.replace("{id}", &job.to_string()).replace("{worker}", "worker-1");
+        endpoint.replace("{name}", "default").replace("{user}", "bob")
+    }
+
+    pub fn is_route(&self) -> bool {
         self.endpoint.contains(" /")
     }
 }
 
 /// # Panics
 /// If a route or call is missing from `surface.txt`.
-pub async fn attacks(fixture: &Fixture) -> Vec<Attack> {
-    let Victim { uuid, attempt, .. } = fixture.victim;
+pub async fn rows(http: SocketAddr, victim: &Victim) -> Vec<Row> {
+    let Victim { uuid, attempt, .. } = victim;
     let table = TABLE
         .replace("$ATTEMPT", &format!(r#"{{"job": $JOB, "number": {}}}"#, attempt.number))
         .replace("$WORKER", &format!(r#""{}""#, BASE64_STANDARD.encode(uuid.as_bytes())));
     let lines = table.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let rows: Vec<Row> = lines.map(Row::parse).collect();
     let known: BTreeSet<&str> = rows.iter().map(|row| row.endpoint.as_str()).collect();
-    let served = routes(fixture.http).await.into_iter().chain(calls());
+    let served = routes(http).await.into_iter().chain(calls());
     let served: BTreeSet<String> = served.collect();
     let served: BTreeSet<&str> = served.iter().map(String::as_str).collect();
     assert_eq!(known, served, "surface.txt has a line for each route and each call");
+    rows
+}
 
+pub async fn attacks(fixture: &Fixture) -> Vec<Attack> {
     let mut attacks = Vec::new();
-    for row in &rows {
+    for row in &rows(fixture.http, &fixture.victim).await {
         for caller in fixture.callers.iter().filter(|caller| !row.required.allows(caller.identity))
         {
             attacks.push(match row.is_route() {
@@ -142,9 +152,7 @@ fn calls() -> Vec<String> {
 }
 
 fn route(fixture: &Fixture, row: &Row, caller: &Caller) -> Attack {
-    let job = fixture.job.to_string();
-    let endpoint = row.endpoint.replace("{id}", &job).replace("{worker}", "worker-1");
-    let endpoint = endpoint.replace("{name}", "default").replace("{user}", "bob");
+    let endpoint = row.endpoint_for(fixture.job);
     let mut request = format!("{endpoint} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n");
     if let Some(token) = &caller.token {
         request += &format!("X-API-Key: {token}\r\n");

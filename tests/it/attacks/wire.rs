@@ -108,6 +108,12 @@ impl Call {
 
     /// Sends the call and returns its status.
     pub async fn send(self, to: &str) -> Status {
+        self.receive(to, 1).await.0
+    }
+
+    /// Sends the call, and returns its status and up to `limit` messages.
+    pub async fn receive(self, to: &str, limit: usize) -> (Status, Vec<Vec<u8>>) {
+        let mut messages = Vec::new();
         let endpoint = Endpoint::from_shared(format!("http://{to}")).expect("an address");
         let endpoint = endpoint.local_address(Some(unique_address())).connect_timeout(TIMEOUT);
         let response = async {
@@ -125,16 +131,21 @@ impl Call {
                 request.metadata_mut().insert(name, value);
             }
             let path = format!("/drigs.v1.{}", self.method).parse().expect("a path");
-            match caller.streaming(request, path, Raw).await {
-                Err(status) => status,
-                Ok(answer) => match answer.into_inner().next().await {
-                    Some(Err(status)) => status,
-                    Some(Ok(_)) | None => Status::ok("the call succeeded"),
-                },
+            let mut answer = match caller.streaming(request, path, Raw).await {
+                Ok(answer) => answer.into_inner().take(limit),
+                Err(status) => return status,
+            };
+            while let Some(message) = answer.next().await {
+                match message {
+                    Ok(message) => messages.push(message),
+                    Err(status) => return status,
+                }
             }
+            Status::ok("the call succeeded")
         };
         let timed_out = || Status::new(Code::DeadlineExceeded, "the call timed out");
-        timeout(TIMEOUT, response).await.unwrap_or_else(|_| timed_out())
+        let status = timeout(TIMEOUT, response).await.unwrap_or_else(|_| timed_out());
+        (status, messages)
     }
 }
 

@@ -4,10 +4,10 @@ use super::checks::{has_text, is_set, valid_weight};
 use super::wire::{Malformed, Wire, invalid};
 use crate::rpc::proto::{self, grant, rule_change::Kind};
 use drigs_core::model::{
-    AttemptId, AttemptStage, Barrier, EndReason, Ending, Gpu, GpuGrant, GpuHealth, Grant, JobId, KnownUser,
-    Placement, PlacementRule, Progress, Queue, Reservation, Role, Room, RuleChange, Rules, Slice,
-    StateSet, StopReason, Tail, TaskId, TaskState, Tenancy, TokenChange, TokenHash, UserName,
-    UserRule,
+    AttemptId, AttemptStage, Barrier, EndReason, Ending, Gpu, GpuGrant, GpuHealth, Grant, JobId,
+    KnownUser, Placement, PlacementRule, Progress, Queue, Reservation, Role, Room, RuleChange,
+    Rules, Slice, StateSet, StopReason, Tail, TaskId, TaskState, Tenancy, TokenChange, TokenHash,
+    UserName, UserRule,
 };
 use drigs_core::state::Target;
 
@@ -144,7 +144,10 @@ convert!(
         Self::Unbook { name } => Kind::Unbook(name),
         Self::Set(setting) => Kind::Set(setting.to_proto()),
         Self::Role { name, role } => {
-            Kind::Role(proto::rule_change::UserRole { name: name.to_string(), role: role.to_proto() })
+            Kind::Role(proto::rule_change::UserRole {
+                name: name.to_string(),
+                role: role.to_proto(),
+            })
         }
     },
     |kind, field| match kind {

@@ -161,7 +161,8 @@ fn remove_from_counters(counters: &mut Counters, user: UserName, at: Timestamp) 
     for (owner, _) in model_owners.values_mut().filter(|(owner, _)| *owner == user) {
         *owner = Removal::former_name(&user);
     }
-    let (last_worker, retires_uid) = (WorkerId(*workers_registered), *feature_level >= PRIVACY_LEVEL);
+    let (last_worker, retires_uid) =
+        (WorkerId(*workers_registered), *feature_level >= PRIVACY_LEVEL);
     removed_users.insert(user, Removal { at, last_worker, retires_uid });
 }
 

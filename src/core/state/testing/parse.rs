@@ -235,6 +235,10 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
         }
         "user" => Command::ChangeRules(user(&mut words)),
         "book" => Command::ChangeRules(booking(&mut words, state)),
+        "role" => Command::ChangeRules(RuleChange::Role {
+            name: UserName::from(words.next()),
+            role: words.parse(),
+        }),
         "unbook" => Command::ChangeRules(RuleChange::Unbook { name: words.next().to_owned() }),
         "token" | "join" => Command::ChangeTokens(token(&mut words, verb)),
         "enrol" => Command::ChangeTokens(TokenChange::Enrol {

@@ -1,7 +1,7 @@
 //! Tests of what belongs to a user: names, limits and removal.
 
 use super::remote::{accept, reject};
-use crate::level::REQUESTS_LEVEL;
+use crate::level::{PRIVACY_LEVEL, REQUESTS_LEVEL};
 use crate::model::{Hold, JobId, Lineage};
 use crate::state::{
     Command, MAX_UNFINISHED_JOBS, State,
@@ -33,6 +33,21 @@ fn mentions(state: &State, user: &str) -> usize {
     (state.keys, state.feed) = Default::default();
     state.rebuild();
     format!("{state:?}").matches(&format!("\"{user}\"")).count()
+}
+
+#[test]
+fn a_name_stays_known_until_its_removal_which_retires_the_uid() {
+    for (level, is_private) in [(PRIVACY_LEVEL - 1, false), (PRIVACY_LEVEL, true)] {
+        let mut world = World::default();
+        accept(&mut world, &format!("level {level}; token ann secret; revoke ann"));
+        assert_eq!(mentions(&world.state, "ann") > 0, is_private);
+        if is_private {
+            accept(&mut world, "role ann viewer");
+        }
+        world.apply(Command::RemoveUser { user: "ann".into() }).unwrap();
+        assert_eq!(mentions(&world.state, "ann"), 0);
+        assert!(world.state.counters.removed_users.values().all(|it| it.retires_uid == is_private));
+    }
 }
 
 #[test]

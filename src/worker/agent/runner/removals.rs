@@ -17,9 +17,7 @@ use crate::data::attempt_dir::{DataDir, remove_tmp, remove_tree};
 use crate::system::{env::JOB_USER, private_account};
 use drigs_client::rpc::{pinned_ca::fingerprint, session::Welcome, tls::Tls};
 use drigs_client::spawn_blocking;
-use drigs_core::model::{
-    Assignment, Collect as _, Problem, ProblemKind, Removal, UserName,
-};
+use drigs_core::model::{Assignment, Collect as _, Problem, ProblemKind, Removal, UserName};
 
 pub struct Removals {
     all: BTreeMap<UserName, Removal>,
@@ -120,7 +118,8 @@ impl UserData {
             if report.borrow().done.get(user) == Some(at) {
                 continue;
             }
-            let remove = |()| self.remove_once(user, *removal).map_err(|error| format!("{error:#}"));
+            let remove =
+                |()| self.remove_once(user, *removal).map_err(|error| format!("{error:#}"));
             let result = followed.clone().and_then(remove);
             report.send_modify(|Progress { done, errors }| match result {
                 Ok(()) => _ = (errors.remove(user), done.insert(user.clone(), *at)),
@@ -174,7 +173,8 @@ impl UserData {
             Ok(data::cache::remove_user(&self.dir, user, account()?.map(|it| it.uid.as_raw()))?)
         })?;
         if let Some(homes) = homes {
-            let remove = if retires_uid { private_account::delete } else { private_account::empty_home };
+            let remove =
+                if retires_uid { private_account::delete } else { private_account::empty_home };
             once(homes, &|| account()?.iter().try_for_each(remove))?;
             // Also on a machine that never had the user, so that all machines agree on the next uid.
             if retires_uid {

@@ -158,7 +158,10 @@ pub(super) fn samples() -> Vec<(&'static str, Command)> {
         ("change_rules_policy", Command::ChangeRules(RuleChange::Policy(policy()))),
         ("change_rules_user", Command::ChangeRules(RuleChange::User { name: ada(), rule: rule() })),
         ("change_rules_book", Command::ChangeRules(reservation())),
-        ("change_rules_role", Command::ChangeRules(RuleChange::Role { name: "ada".into(), role: Role::Viewer })),
+        (
+            "change_rules_role",
+            Command::ChangeRules(RuleChange::Role { name: "ada".into(), role: Role::Viewer }),
+        ),
         ("change_rules_unbook", Command::ChangeRules(RuleChange::Unbook { name: "demo".into() })),
         ("change_tokens_create", tokens_change(user_token())),
         ("change_tokens_create_join", tokens_change(join_token(None))),

@@ -70,8 +70,11 @@ mod tests {
         done: Option<u64>,
     ) -> bool {
         let ann = || UserName::from("ann");
-        let removal =
-            removal.map(|(at, last)| Removal { at: Timestamp(at), last_worker: WorkerId(last), retires_uid: true });
+        let removal = removal.map(|(at, last)| Removal {
+            at: Timestamp(at),
+            last_worker: WorkerId(last),
+            retires_uid: true,
+        });
         let notice = Notice {
             worker: WorkerId(worker),
             cluster: cluster.split(' ').map(String::from).collect(),
