@@ -16,6 +16,7 @@ pub mod firewall;
 pub mod last_error;
 pub mod package;
 pub mod proc;
+pub mod prompt;
 pub mod rpc;
 pub mod spec;
 mod task;

@@ -72,7 +72,7 @@ pub struct InitArgs {
     /// Continue from this machine's copy of the state, after most voters are permanently lost
     #[arg(long, conflicts_with = "adopt", help_heading = EXISTING)]
     pub(crate) recover: bool,
-    /// With --recover or --restore: confirm the loss without being asked. An unconfirmed rebuild never replaces a cluster with data that it lacks
+    /// With --recover or --restore: confirm the loss without being asked
     #[arg(long, help_heading = EXISTING)]
     pub(crate) yes: bool,
 }

@@ -58,7 +58,7 @@ struct SettingsArgs {
     /// Maximum size of a job's --files, such as 2G
     #[arg(long, value_name = "SIZE", value_parser = size)]
     max_files_size: Option<Bytes>,
-    /// Do not ask before lowering --retention. Only a terminal is asked
+    /// Do not ask before lowering --retention
     #[arg(short, long)]
     yes: bool,
 }
@@ -146,8 +146,7 @@ async fn settings(args: SettingsArgs, session: &mut Session<'_>) -> Result<(), F
     ];
     let changes = Vec::from_iter(changes.into_iter().flatten().map(RuleChange::Set));
     changes.iter().try_for_each(RuleChange::check).map_err(|it| Failure::usage(it.to_string()))?;
-    if let Some(retention) = args.retention.filter(|_| !args.yes && session.screen.is_interactive())
-    {
+    if let Some(retention) = args.retention.filter(|_| !args.yes) {
         confirm_retention(retention, session).await?;
     }
     for change in changes {
@@ -184,10 +183,7 @@ async fn confirm_retention(retention: Millis, session: &mut Session<'_>) -> Resu
     session.screen.note(format!(
         "The stored files, artifacts, checkpoints and logs of finished jobs will be kept for {retention} instead of {current}. {amount} Workers will also delete the output files of older jobs, which are stored nowhere else."
     ));
-    match session.screen.confirm("Continue?") {
-        true => Ok(()),
-        false => Err(Failure::failed("aborted; nothing was changed")),
-    }
+    session.screen.confirm("Continue?", false)
 }
 
 fn size(text: &str) -> Result<Bytes, &'static str> {

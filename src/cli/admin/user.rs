@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{self, IsTerminal as _},
     time::Duration,
 };
 
@@ -234,13 +233,7 @@ async fn confirm_removal(
         counted(secrets, "secret"), counted(datasets.len(), "dataset"),
         counted(jobs, "job"),
     ));
-    if !yes && !io::stdin().is_terminal() {
-        return Err(Failure::usage("nothing was removed; pass --yes to confirm"));
-    }
-    match yes || session.screen.confirm("This cannot be undone. Continue?") {
-        true => Ok(()),
-        false => Err(Failure::failed("aborted; nothing was removed")),
-    }
+    session.screen.confirm("This cannot be undone. Continue?", yes)
 }
 
 /// Each step lists what is left, so the removal can be repeated. Tokens and jobs go first, because they can create the rest.

@@ -48,7 +48,7 @@ pub struct CancelArgs {
     /// Cancel jobs in this queue
     #[arg(short = 'p', long, alias = "partition", value_name = "QUEUE")]
     queue: Option<String>,
-    /// Do not ask before a filter cancels jobs of other users. Only a terminal is asked
+    /// Do not ask before a filter cancels jobs of other users
     #[arg(short, long)]
     yes: bool,
 }
@@ -92,7 +92,7 @@ pub async fn cancel(args: CancelArgs, session: &mut Session<'_>) -> Result<(), F
         session.screen.document.edit(|it| *it = serde_json::json!([]));
         return Ok(());
     }
-    if targets.is_empty() && !args.yes && session.screen.is_interactive() {
+    if targets.is_empty() && !args.yes {
         confirm_others(&jobs, session).await?;
     }
     let states = if states.is_empty() { StateSet::ALL } else { states.into() };
@@ -140,13 +140,10 @@ async fn confirm_others(jobs: &[JobView], session: &mut Session<'_>) -> Result<(
             Vec::from_iter(named.chain(more)).join(", ")
         ));
     }
-    match session.screen.confirm("Cancel them?") {
-        true => Ok(()),
-        false => Err(Failure::failed(format!(
-            "aborted; nothing was cancelled. To select only your own jobs, use --user {}",
-            session.user
-        ))),
-    }
+    session.screen.confirm("Cancel them?", false).map_err(|mut failure| {
+        failure.message += &format!(". To select only your own jobs, use --user {}", session.user);
+        failure
+    })
 }
 
 /// Cancels many jobs, each given with its owner, and returns those that it has cancelled. The caller cancels the others one by one,

@@ -1,7 +1,6 @@
 //! `drigs workers`, and `drigs worker list|drain|maintain|resume|delete`.
 
 use std::collections::BTreeMap;
-use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -132,9 +131,11 @@ pub async fn act(action: Action, session: &mut Session<'_>) -> Result<(), Failur
         Action::Drain { name, reason, .. } => (name, WorkerAction::Drain { reason }, "draining"),
         Action::Resume { name, .. } => (name, WorkerAction::Resume, "resumed"),
         Action::Forget { name, yes } => {
-            if !yes && io::stdin().is_terminal() {
-                confirm(&name, session)?;
-            }
+            let question = format!(
+                "Continue only if {name} is off or its jobs have been stopped.\n\
+                 Otherwise its jobs will run twice until the worker reconnects. Forget the worker?"
+            );
+            session.screen.confirm(&question, yes)?;
             (name, WorkerAction::Forget, "forgotten")
         }
     };
@@ -185,17 +186,5 @@ async fn wait_until_drained(name: &str, session: &mut Session<'_>) -> Result<(),
             shown = progress;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Prompts for confirmation of `worker delete`. Non-interactive callers are not prompted.
-fn confirm(name: &str, session: &mut Session<'_>) -> Result<(), Failure> {
-    let question = format!(
-        "Continue only if {name} is off or its jobs have been stopped.\n\
-         Otherwise its jobs will run twice until the worker reconnects. Forget the worker?"
-    );
-    match session.screen.confirm(&question) {
-        true => Ok(()),
-        false => Err(Failure::failed("aborted; the worker was not removed")),
     }
 }

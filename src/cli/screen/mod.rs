@@ -13,6 +13,7 @@ use serde::Serialize;
 
 use self::document::Document;
 use crate::Failure;
+use drigs_client::prompt::{self, NoTerminal};
 use drigs_client::api::json;
 use drigs_client::telemetry::sanitize::{sanitize, sanitize_with_colours};
 use drigs_core::model::{Millis, Timestamp};
@@ -100,19 +101,20 @@ impl Screen<'_> {
         time.transpose().map_err(|error| Failure::usage(format!("{flag}: {error}")))
     }
 
-    /// Whether a person can see a question and answer it. A released command asks a new question only then, so scripts keep working.
-    pub fn is_interactive(&self) -> bool {
-        use std::io::{IsTerminal as _, stderr, stdin};
+    /// Returns what the person at the terminal answers, and fails if there is none.
+    pub fn ask(&mut self, question: &str) -> Result<String, Failure> {
         // Unit tests may run at a terminal too.
-        !cfg!(test) && stdin().is_terminal() && stderr().is_terminal()
+        let answer = if cfg!(test) { Err(NoTerminal) } else { prompt::ask(&sanitize(question)) };
+        answer.map_err(|error| Failure::usage(error.to_string()))
     }
 
-    /// Asks a question on stderr, and returns whether the answer on stdin is yes.
-    pub fn confirm(&mut self, question: &str) -> bool {
-        self.note(format!("{question} [y/N]"));
-        let mut answer = String::new();
-        let _ = std::io::stdin().read_line(&mut answer);
-        matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes")
+    /// Fails unless the person at the terminal answers yes, or `yes` is set.
+    pub fn confirm(&mut self, question: &str, yes: bool) -> Result<(), Failure> {
+        let is_yes = |answer: String| matches!(&*answer.to_ascii_lowercase(), "y" | "yes");
+        match yes || is_yes(self.ask(&format!("{question} [y/N]"))?) {
+            true => Ok(()),
+            false => Err(Failure::failed("aborted; nothing was changed")),
+        }
     }
 
     pub fn is_table(&self) -> bool {

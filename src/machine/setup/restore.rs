@@ -1,9 +1,6 @@
 //! Rebuilds a cluster on this machine, from a backup or from its own controller's data. The other machines follow by themselves.
 
-use std::{
-    io::{self, IsTerminal as _},
-    time::Duration,
-};
+use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use futures::future::join_all;
@@ -70,17 +67,17 @@ pub async fn rebuild(
         }
     };
     let asked = async {
-        let Some(loss) = loss else { return Ok(true) };
-        let is_confirmed = confirm(&loss, &silent, args.yes).await?;
+        let Some(loss) = loss else { return Ok(()) };
+        confirm(&loss, &silent, args.yes).await?;
         // The question may have been open for a long time.
-        check_lost(layout, &settings, &state, source.is_some()).await.map(|_| is_confirmed)
+        check_lost(layout, &settings, &state, source.is_some()).await.map(drop)
     };
-    let is_confirmed = asked.await.or_else(|error| remove(&layout.restoring()).and(Err(error)))?;
+    asked.await.or_else(|error| remove(&layout.restoring()).and(Err(error)))?;
     let rebuild = async {
         let current = lineage::known(layout).of(&state.cluster_id);
         let rebuilt_at = wall_clock().max(Timestamp(current.rebuilt_at.0 + 1));
         let next =
-            Some(Lineage { rebuilt_at, is_unconfirmed: !is_confirmed, ..Lineage::default() });
+            Some(Lineage { rebuilt_at, ..Lineage::default() });
         lineage::store(layout, &KnownLineage { current, next })?;
         remove(&layout.moved())?;
         if args.restore.is_none() {
@@ -135,8 +132,8 @@ async fn survey(layout: &Layout, cluster: &Cluster) -> anyhow::Result<Option<Str
     Ok(has_others.then(|| format!("This machine's copy of the state ends at {last}.")))
 }
 
-/// Shows the loss, and returns whether someone has confirmed it. Without a terminal, nobody can be asked.
-async fn confirm(loss: &str, silent: &[String], yes: bool) -> anyhow::Result<bool> {
+/// Shows the loss, and fails unless someone confirms it.
+async fn confirm(loss: &str, silent: &[String], yes: bool) -> anyhow::Result<()> {
     note(format!(
         "{loss} All later jobs, results, secrets, datasets and users will be lost, and logins that were revoked later may work again."
     ));
@@ -147,21 +144,14 @@ async fn confirm(loss: &str, silent: &[String], yes: bool) -> anyhow::Result<boo
         ));
     }
     if yes {
-        return Ok(true);
+        return Ok(());
     }
-    if !io::stdin().is_terminal() {
-        note(
-            "warning: without --yes, this rebuild is undone if the old cluster returns with data that it lacks; if both were used, `drigs cluster choose` decides",
-        );
-        return Ok(false);
-    }
-    note("Replace the cluster? Type yes to continue:");
     let (sender, answer) = oneshot::channel();
+    let ask = || drigs_client::prompt::ask("Replace the cluster? Type yes to continue:");
     // The runtime would wait for a blocking task, also after Ctrl-C.
-    std::thread::spawn(move || sender.send(io::stdin().lines().next()));
-    let answer = answer.await?.transpose()?.unwrap_or_default();
-    ensure!(answer.trim().eq_ignore_ascii_case("yes"), "nothing was changed");
-    Ok(true)
+    std::thread::spawn(move || sender.send(ask()));
+    ensure!(answer.await??.eq_ignore_ascii_case("yes"), "nothing was changed");
+    Ok(())
 }
 
 async fn new_machine(

@@ -1,7 +1,5 @@
 //! `drigs cluster machines`, `invite` and `choose`.
 
-use std::io::{self, IsTerminal as _};
-
 use clap::Args;
 use futures::future::join_all;
 use serde_json::json;
@@ -107,7 +105,7 @@ pub async fn choose(args: ChooseArgs, session: &mut Session<'_>) -> Result<(), F
             .note(format!("Cluster {id} will give way, and its data will be set aside: {loss}."));
         choice.losers.push(id);
     }
-    confirm("Jobs that only it knows will stop. Continue?", yes, session)?;
+    session.screen.confirm("Jobs that only it knows will stop. Continue?", yes)?;
     client.on_any(|at| client.choose(at, &choice)).await?;
     // The other controllers need it only if the first one stops, so their errors do not matter.
     join_all(members.into_iter().map(|at| client.choose(at, &choice))).await;
@@ -116,16 +114,6 @@ pub async fn choose(args: ChooseArgs, session: &mut Session<'_>) -> Result<(), F
         "chose cluster {cluster_id}; if `drigs status` still lists a second cluster in a minute, repeat this command"
     ));
     session.screen.report(&json!({ "cluster_id": cluster_id, "replaces": losers }))
-}
-
-pub fn confirm(question: &str, yes: bool, session: &mut Session<'_>) -> Result<(), Failure> {
-    if !yes && !io::stdin().is_terminal() {
-        return Err(Failure::usage("nothing was changed; pass --yes to confirm"));
-    }
-    match yes || session.screen.confirm(question) {
-        true => Ok(()),
-        false => Err(Failure::failed("aborted; nothing was changed")),
-    }
 }
 
 fn table(machines: &[MachineView], screen: &Screen<'_>) -> String {

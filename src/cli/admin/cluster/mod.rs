@@ -16,7 +16,6 @@ use clap::Subcommand;
 use self::{
     backup::{BackupArgs, RestoreArgs},
     certificates::InitArgs,
-    machines::confirm,
     members::{CatchUp, NewMember, percent},
     recover::RecoverArgs,
 };
@@ -159,10 +158,9 @@ pub async fn run(action: Action, session: &mut Session<'_>) -> Result<(), Failur
         Action::Restore(args) => return backup::restore(args, session).await,
         Action::Recover(args) => return recover::run(args, session).await,
         Action::ResetTime { yes } => {
-            confirm(
+            session.screen.confirm(
                 "Expired logins may work again. Are the controllers' clocks right?",
                 yes,
-                session,
             )?;
             session.api.reset_time().await?;
             session.screen.note("The cluster's time agrees with the controllers' clocks.");

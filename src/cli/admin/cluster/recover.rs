@@ -1,7 +1,6 @@
 //! `drigs cluster recover`: recovery from permanent quorum loss.
 
 use std::{
-    io::{self, BufRead as _, IsTerminal as _},
     path::PathBuf,
     time::Duration,
 };
@@ -61,7 +60,10 @@ pub async fn run(args: RecoverArgs, session: &mut Session<'_>) -> Result<(), Fai
     let confirmed = match (args.yes, args.confirm) {
         (true, _) => survivor.cluster_id.clone(),
         (false, Some(typed)) => typed,
-        (false, None) => prompt(&survivor, session)?,
+        (false, None) => session.screen.ask("Type the cluster ID to continue:").map_err(|mut failure| {
+            failure.message += &format!(", or --confirm {}", survivor.cluster_id);
+            failure
+        })?,
     };
     if confirmed.trim() != survivor.cluster_id {
         return Err(Failure::usage(format!(
@@ -181,19 +183,6 @@ fn has_quorum(cluster: &ClusterView) -> bool {
         (all + 1, reached + usize::from(member.reachable == Some(true)))
     });
     cluster.leader.is_some() && 2 * reached > all
-}
-
-fn prompt(survivor: &SurvivorView, session: &mut Session<'_>) -> Result<String, Failure> {
-    if !io::stdin().is_terminal() {
-        return Err(Failure::usage(format!(
-            "recovery needs confirmation: pass --yes or --confirm {}",
-            survivor.cluster_id
-        )));
-    }
-    session.screen.note("Type the cluster ID to continue:");
-    let mut typed = String::new();
-    io::stdin().lock().read_line(&mut typed)?;
-    Ok(typed)
 }
 
 fn plan_text(survivor: &SurvivorView, screen: &Screen<'_>) -> String {

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::machines::{confirm, connect};
+use super::machines::connect;
 use crate::{Failure, Session, Table};
 use drigs_client::api::{
     ApiError, ErrorKind,
@@ -45,7 +45,7 @@ pub async fn run(action: Action, session: &mut Session<'_>) -> Result<(), Failur
         return Err(not_found(format!("{machine} has no set-aside directory {name}")));
     };
     session.screen.note(format!("{name} on {machine} holds {size}: {note}."));
-    confirm("Delete it for good?", yes, session)?;
+    session.screen.confirm("Delete it for good?", yes)?;
     delete(&client, &machine, &SetAsideId { machine: view.report.machine, name: name.clone() })
         .await?;
     session.screen.note(format!("deleted {name} on {machine}"));
