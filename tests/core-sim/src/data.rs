@@ -265,7 +265,7 @@ impl World {
         report
     }
 
-    /// Applies the limit of the dataset cache, and makes room if the disk is low.
+    /// Applies the limit of the dataset cache and the retention period, and makes room if the disk is low.
     fn trim(&mut self, machine: usize) {
         let it = &mut self.machines[machine];
         let Some(agent) = &it.agent else { return };
@@ -278,6 +278,7 @@ impl World {
             if excess > 0 {
                 room::shrink(listing, listing.list(Resource::Bytes, Cost::IdleCache), excess);
             }
+            listing.expire();
             room::for_low_disk(listing);
         });
     }

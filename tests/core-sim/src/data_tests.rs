@@ -1,6 +1,6 @@
 //! Simulated runs in which jobs have data. Besides the oracle's usual checks, they hold three invariants:
 //!
-//! - No output file is deleted while cheaper data remains.
+//! - No output file is deleted to make room.
 //! - Every task that fits on a disk finishes, and hands its GPUs over at most once.
 //! - No job on reserved GPUs delays the waiting job beyond the documented bound.
 //!
@@ -24,7 +24,7 @@ const REQUIRED_COVERAGE: &[&str] = &[
     "job files deleted",
     "loan",
     "no room",
-    "old output deleted",
+    "output expired",
     "preparation",
     "released during an upload",
     "restart during a download",
@@ -37,8 +37,8 @@ const REQUIRED_COVERAGE: &[&str] = &[
 
 /// Each planted fault, the check that must find it, and a seed to try first. An outdated seed only costs time.
 const PLANTS: &[(Plant, &str, u64)] = &[
-    (Plant::DatasetsAreNotEvicted, "deleted before cheaper data", 1),
-    (Plant::StoppedJobsAreNotKept, "deleted before cheaper data", 1),
+    (Plant::DatasetsAreNotEvicted, "fits, but finds no room", 1),
+    (Plant::StoppedJobsAreNotKept, "is deleted to make room", 1),
     (Plant::HandoversAreNotCounted, "hands its GPUs over again", 16),
     (Plant::SetupsAreNotReported, "a loan outlasts its bound", 3),
     (Plant::FullDisksCountAsFailures, "for lack of room", 102),

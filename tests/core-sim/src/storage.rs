@@ -13,8 +13,8 @@ pub const SIZE: u64 = 1000;
 /// The free space below which the disk is low.
 pub const MINIMUM: u64 = 50;
 const WANTED_FOR: Time = 90 * SECOND;
-/// Stands for the seven days after which output files give way.
-const OLD_OUTPUT: Time = 120 * SECOND;
+/// Stands for the retention period of output files.
+const RETENTION: Time = 120 * SECOND;
 
 #[derive(Default)]
 pub struct Storage {
@@ -79,6 +79,15 @@ impl Listing<'_> {
         self.storage.borrow().total(|it| self.is_idle(it) && !it.has_output())
     }
 
+    /// Deletes the output files whose retention period has ended.
+    pub fn expire(&self) {
+        self.storage.borrow_mut().stored.retain(|_, it| {
+            let is_over = it.has_output() && self.is_idle(it) && self.now >= it.used_at + RETENTION;
+            self.covered.borrow_mut().extend(is_over.then_some("output expired"));
+            !is_over
+        });
+    }
+
     fn is_idle(&self, stored: &Stored) -> bool {
         stored.ready_at <= self.now
             && !stored.attempts.iter().any(|it| self.unfinished.contains(it))
@@ -91,9 +100,7 @@ impl Listing<'_> {
             Key::Dataset(_) if self.plant == Some(Plant::DatasetsAreNotEvicted) => None,
             Key::Dataset(_) if self.now < stored.used_at + WANTED_FOR => Some(Cost::WantedCache),
             Key::Dataset(_) => Some(Cost::IdleCache),
-            Key::Attempt(_) if is_kept => {
-                (self.now >= stored.used_at + OLD_OUTPUT).then_some(Cost::OldOutput)
-            }
+            Key::Attempt(_) if is_kept => None,
             Key::Attempt(_) => Some(Cost::JobFiles),
         }
     }
@@ -115,11 +122,7 @@ impl Stores for Listing<'_> {
         let deleted = self.storage.borrow_mut().stored.remove(key).expect("it was listed");
         let what = match key {
             Key::Attempt(id) if deleted.has_output() => {
-                assert!(
-                    self.expendable() == 0,
-                    "the output of {id} is deleted before cheaper data"
-                );
-                "old output deleted"
+                panic!("the output of {id} is deleted to make room")
             }
             Key::Attempt(_) => "job files deleted",
             Key::Dataset(_) => "dataset evicted",

@@ -64,7 +64,7 @@ pub(crate) use self::{
     layout::CHECKPOINTS,
     output_files::{EXPENDABLE, KEEP},
     record::{OOM_BY_OTHERS, Scratch, TMP_LINK, outcome_now},
-    retention::{Loss, age_and_prune, delete_jobs, expire},
+    retention::{Loss, age_and_prune, delete_jobs},
 };
 pub use self::{
     data_dir::{DataDir, SocketPath},

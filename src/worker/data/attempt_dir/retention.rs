@@ -82,7 +82,7 @@ fn remove_excess(
 }
 
 /// Deletes the directory of an attempt whose output files are old, and records that. Returns whether it is gone.
-pub(crate) fn expire(dir: &DataDir, archived: &Archived) -> bool {
+fn expire(dir: &DataDir, archived: &Archived) -> bool {
     let path = archived.dir.path();
     Loss::Expired.record(dir, path, || dir.archive().remove(path))
 }

@@ -20,7 +20,7 @@ pub(crate) const MARGIN: u64 = 1 << 20;
 /// Frees at least `missing` bytes for a new attempt, and `margin` more if possible. Returns whether it deleted anything.
 pub fn for_attempt(dir: &impl Stores, missing: u64, margin: u64) -> bool {
     let wanted = missing.saturating_add(margin);
-    make(dir, Resource::Bytes, Need { least: missing.max(1), wanted, up_to: Cost::OldOutput })
+    make(dir, Resource::Bytes, Need { least: missing.max(1), wanted, up_to: Cost::JobOutput })
 }
 
 /// Runs `write`, which writes a new attempt to the data directory. While it fails for lack of space, makes room and runs it again.
@@ -37,7 +37,7 @@ pub(crate) fn retry<T>(dir: &DataDir, mut write: impl FnMut() -> io::Result<T>) 
 
 /// Frees some space on a disk that has refused a write. Returns whether it deleted anything.
 pub(crate) fn for_full_disk(dir: &DataDir) -> bool {
-    make(dir, Resource::Bytes, Need { least: 1, wanted: MARGIN, up_to: Cost::OldOutput })
+    make(dir, Resource::Bytes, Need { least: 1, wanted: MARGIN, up_to: Cost::JobOutput })
 }
 
 /// Frees the disk's [shortfall](crate::system::space::Space::shortfall).
@@ -49,11 +49,9 @@ pub fn for_low_disk(dir: &impl Stores) {
         };
         // Caches go even if that is not enough, because running jobs can use every byte.
         make(dir, resource, Need { least: 0, wanted: measure().1, up_to: Cost::WantedCache });
-        let need = match measure() {
-            (0, wanted) => Need { least: wanted, wanted, up_to: Cost::JobOutput },
-            (least, wanted) => Need { least, wanted, up_to: Cost::OldOutput },
-        };
-        make(dir, resource, need);
+        let (lacking, wanted) = measure();
+        let least = if lacking == 0 { wanted } else { lacking };
+        make(dir, resource, Need { least, wanted, up_to: Cost::JobOutput });
     }
 }
 
@@ -109,7 +107,7 @@ fn make(dir: &impl Stores, resource: Resource, need: Need) -> bool {
     let before = free();
     let chosen = order::choose(dir.list(resource, need.up_to), need);
     // Another thread, or a job that has ended, may have freed the space meanwhile.
-    let is_needed = |item: &&Item<_>| free() < before.saturating_add(need.goal(item.cost));
+    let is_needed = |_: &&Item<_>| free() < before.saturating_add(need.goal());
     chosen.iter().take_while(is_needed).filter(|it| dir.delete(it)).count() > 0
 }
 

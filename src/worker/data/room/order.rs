@@ -1,6 +1,6 @@
 //! Chooses what a worker deletes when it needs room. No I/O.
 //!
-//! Data goes in the order of its [`Cost`]. Output files that are not old have no cost here, because they never give way to other data.
+//! Data goes in the order of its [`Cost`]. Output files have no cost here, because they never give way to other data.
 
 use std::{cmp::Reverse, time::Duration};
 
@@ -31,11 +31,7 @@ pub enum Cost {
     JobFiles,
     /// The rest of the directory of an attempt without such files.
     JobOutput,
-    /// The directory of an attempt whose output files are older than [`OLD_OUTPUT`].
-    OldOutput,
 }
-
-pub const OLD_OUTPUT: Duration = Duration::from_secs(7 * 86_400);
 
 /// Data that no running job uses. Like all amounts here, its size is either in bytes or in inodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +47,7 @@ pub struct Item<K> {
 pub struct Need {
     /// The required amount. If less can be freed, nothing is deleted.
     pub least: u64,
-    /// How much to free if possible. No output file is deleted for the part above `least`.
+    /// How much to free if possible.
     pub wanted: u64,
     pub up_to: Cost,
 }
@@ -67,7 +63,7 @@ pub fn choose<K>(mut items: Vec<Item<K>>, need: Need) -> Vec<Item<K>> {
     });
     let mut freed = 0;
     items.retain(|it| {
-        let is_needed = freed < need.goal(it.cost);
+        let is_needed = freed < need.goal();
         freed += if is_needed { it.size } else { 0 };
         is_needed
     });
@@ -75,9 +71,9 @@ pub fn choose<K>(mut items: Vec<Item<K>>, need: Need) -> Vec<Item<K>> {
 }
 
 impl Need {
-    /// Returns up to which total data of this `cost` is deleted.
-    pub fn goal(self, cost: Cost) -> u64 {
-        if cost == Cost::OldOutput { self.least } else { self.wanted.max(self.least) }
+    /// Returns up to which total data is deleted.
+    pub fn goal(self) -> u64 {
+        self.wanted.max(self.least)
     }
 }
 
@@ -95,14 +91,14 @@ mod tests {
             size: *size,
             age: Duration::from_secs(*age),
         });
-        let need = Need { least, wanted, up_to: OldOutput };
+        let need = Need { least, wanted, up_to: JobOutput };
         choose(items.collect(), need).iter().map(|it| it.key).collect()
     }
 
     /// kubernetes/kubernetes#129616: pods were evicted while unused images remained.
     #[test]
-    fn an_idle_dataset_goes_before_a_model_that_was_not_uploaded() {
-        assert_eq!(chosen(&[(OldOutput, 520, 9), (IdleCache, 450, 1)], 400, 900), [1]);
+    fn an_idle_dataset_goes_before_the_log_of_a_job() {
+        assert_eq!(chosen(&[(JobOutput, 520, 9), (IdleCache, 450, 1)], 400, 400), [1]);
     }
 
     /// kubernetes/kubernetes#45896 and twitter-archive/torch-dataset#1 delete everything at once.
@@ -121,8 +117,8 @@ mod tests {
 
     #[test]
     fn nothing_is_deleted_while_cheaper_data_remains() {
-        let costs = [Copy, IdleCache, WantedCache, JobFiles, JobOutput, OldOutput];
-        let mut expired = 0;
+        let costs = [Copy, IdleCache, WantedCache, JobFiles, JobOutput];
+        let mut costliest = 0;
         for seed in 0..5000 {
             let mut rng = StdRng::seed_from_u64(seed);
             let items = Vec::from_iter((0..rng.random_range(0..8)).map(|_| {
@@ -141,8 +137,8 @@ mod tests {
             assert!(freed < least && freed + items[*last].1 >= least, "seed {seed}");
             let mut kept = items.iter().enumerate().filter(|(index, _)| !gone.contains(index));
             assert!(kept.all(|(_, it)| it.0 >= items[*last].0), "seed {seed}");
-            expired += u32::from(items[*last].0 == OldOutput);
+            costliest += u32::from(items[*last].0 == JobOutput);
         }
-        assert!(expired > 0);
+        assert!(costliest > 0);
     }
 }

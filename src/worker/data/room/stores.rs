@@ -8,8 +8,8 @@ use std::{
 
 use tracing::warn;
 
-use super::order::{Cost, Item, OLD_OUTPUT, Stores};
-use crate::data::attempt_dir::{Archived, DataDir, expire, remove_tree};
+use super::order::{Cost, Item, Stores};
+use crate::data::attempt_dir::{Archived, DataDir, remove_tree};
 use crate::data::cache::{self, Kind};
 use crate::data::settings::setup::Entry;
 use crate::system::space::{Amount, Resource, Space};
@@ -54,7 +54,6 @@ impl Stores for DataDir {
             Key::Path(path) => remove_tree(path).is_ok(),
             Key::Cache(entry) => entry.evict(),
             Key::Attempt(archived) if item.cost == Cost::JobFiles => self.archive().strip(archived),
-            Key::Attempt(archived) if archived.has_output => expire(self, archived),
             Key::Attempt(archived) => self.archive().remove(archived.dir.path()),
         }
     }
@@ -101,8 +100,6 @@ fn add_attempt(items: &mut Vec<Item<Key>>, archived: Archived, resource: Resourc
     }
     if !archived.has_output {
         add(Cost::JobOutput, archived.stripped_size());
-    } else if archived.age > OLD_OUTPUT {
-        add(Cost::OldOutput, archived.stripped_size());
     }
 }
 

@@ -69,7 +69,7 @@ fn all_stores_give_way_in_one_order() {
     let (_root, dir) = data_dir();
     let (in_use, _lock) = fill(&Entry::of_dataset(&dir, "in-use"), 9, true);
     let [_, old] = finished(&dir, 1, &[]);
-    [0, 8].into_iter().for_each(|days| age(&dir, days));
+    [0, 29].into_iter().for_each(|days| age(&dir, days));
     let ([upload, new], [_, stored]) = (finished(&dir, 2, &[]), finished(&dir, 3, &[EXPENDABLE]));
     let expected = [
         write(dir.root().join(CHUNKS).join("ann/chunk")),
@@ -80,20 +80,21 @@ fn all_stores_give_way_in_one_order() {
         stored,
         upload,
         dir.finished().join("3.0.1/output"),
-        old,
     ];
     let delete_one = || {
-        let need = Need { least: 1, wanted: 1, up_to: Cost::OldOutput };
+        let need = Need { least: 1, wanted: 1, up_to: Cost::JobOutput };
         let chosen = order::choose(dir.list(Resource::Bytes, need.up_to), need);
         chosen.iter().filter(|it| dir.delete(it)).count()
     };
     for (index, path) in expected.iter().enumerate() {
-        assert_eq!(Loss::Expired.recorded(&dir).count(), 0);
         assert_eq!(delete_one(), 1);
         assert!(!path.exists() && expected[index + 1..].iter().all(|it| it.exists()), "{path:?}");
     }
     assert_eq!(delete_one(), 0);
-    assert!(in_use.exists() && new.exists());
+    assert!(in_use.exists() && new.exists() && old.exists());
+    assert_eq!(Loss::Expired.recorded(&dir).count(), 0);
+    age(&dir, 2);
+    assert!(new.exists() && !old.exists());
     let [deleted] = Vec::from_iter(Loss::Expired.recorded(&dir))[..] else {
         panic!("not recorded")
     };
@@ -175,6 +176,17 @@ fn limits_evict_the_oldest_entries_that_no_job_needs() {
     );
     assert!(held.iter().map(|it| &it.0).chain(&kept).all(|it| it.exists()));
     assert_eq!(evicted.map(|it| it.exists()), [false; 3]);
+}
+
+/// hashicorp/nomad#18034: a full disk made the collector delete the directories of allocations early.
+#[test]
+fn no_need_for_room_deletes_output_files_within_the_retention_period() {
+    let (_root, dir) = data_dir();
+    let [_, model] = finished(&dir, 1, &[]);
+    [0, 29].into_iter().for_each(|days| age(&dir, days));
+    assert!(!for_attempt(&dir, 1, MIB) && !for_full_disk(&dir));
+    assert!(dir.list(Resource::Inodes, Cost::JobOutput).is_empty());
+    assert!(model.exists());
 }
 
 #[test]
