@@ -46,7 +46,7 @@ def main() -> int:
     with Lab(*SIZE, program=drigs_program("release"), env={**os.environ, **SETTINGS}) as lab, ThreadPoolExecutor(CLIENTS) as clients:
         # The jobs run and write in the client's directory.
         lab.cwd = lab.dir
-        lab.drigs("storage", "settings", "--retention", RETENTION)
+        lab.drigs("storage", "settings", "--retention", RETENTION, "--yes")
         print("seconds sweeps controller_KiB worker_KiB chunks directories")
         began = time.monotonic()
         for number in range(1, SAMPLES + 1):

@@ -44,6 +44,7 @@ async fn main() {
 fn launch(job: u64) -> Launch {
     Launch {
         scratch: Default::default(),
+        port_guard: None,
         dirs: None,
         setup: None,
         attempt: AttemptId { task: TaskId { job: JobId(job), index: 0 }, number: 1 },

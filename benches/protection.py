@@ -44,7 +44,7 @@ def cancel(batches: int) -> None:
                 if not all("accepted" in it for it in json.load(answer)["jobs"]):
                     sys.exit("a job was rejected")
         submitted = time.perf_counter()
-        lab.drigs("cancel", "-u", "bob")
+        lab.drigs("cancel", "-u", "bob", "--yes")
         seconds = time.perf_counter() - submitted
         if lab.json("jobs"):
             sys.exit("a job was not cancelled")

@@ -157,6 +157,9 @@ impl ServerArgs {
             cache_size: String::from("10G"),
             checkpoint_budget: String::from("50G"),
             limits: true,
+            // Other local users may not submit jobs that would run as the server's owner.
+            single_user: matches!(self.run_as.as_deref(), Some("agent" | "root"))
+                && [controller.listen, controller.http].iter().all(|it| it.ip().is_loopback()),
             run_as: self.run_as,
             personal: false,
             owner: self.owner,

@@ -112,6 +112,12 @@ pub fn first_ephemeral_port() -> Option<u16> {
     range.split_whitespace().next()?.parse().ok()
 }
 
+/// Returns the lowest TCP port on which every user may listen.
+pub fn first_unprivileged_port() -> u16 {
+    let text = fs::read_to_string("/proc/sys/net/ipv4/ip_unprivileged_port_start");
+    text.ok().and_then(|it| it.trim().parse().ok()).unwrap_or(1024)
+}
+
 /// Reads a small text file of `/proc` or `/sys`. Such files report no size, so `fs::read_to_string` would need up to ten reads.
 ///
 /// # Errors

@@ -56,7 +56,7 @@ fn state_filters_select_tasks() {
     assert_eq!(listed(&lab, "failed"), [4]);
     assert!(listed(&lab, "completed").is_empty());
 
-    lab.run_ok(&["cancel", "-s", "waiting"]);
+    lab.run_ok(&["cancel", "-s", "waiting", "--yes"]);
     assert_eq!(listed(&lab, "cancelled"), [4, 3, 2, 1]);
     let tasks = lab.job(JobId(4)).job.tasks;
     assert_eq!((tasks.running, tasks.cancelled), (1, 7));

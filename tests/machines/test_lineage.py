@@ -8,7 +8,7 @@ from drigs_testing.machines import MachinesTest
 
 
 class Lineage(MachinesTest):
-    def test_a_working_voter_wins_over_an_unconfirmed_recovery_and_machines_follow_two_restores(self):
+    def test_a_used_voter_wins_over_an_unused_recovery_and_machines_follow_two_restores(self):
         a, b = self.lab("ab", "--backup-every=15s")
         a.wait_for_roles(a="voter", b="copy")
         first = a.json("cluster", "status")["cluster_id"]
@@ -19,13 +19,12 @@ class Lineage(MachinesTest):
         b.boot()
         b.unplug()
         refused = b.answer("no\n", "init", "--recover", "--foreground")
-        self.assertRegex(refused.stderr, r"(?s)state ends at .* ago.*did not answer: a \(10.78.0.1:7070\).*nothing was changed")
-        self.assertIn("without --yes, this rebuild is undone", b.start("init", "--recover"))
+        self.assertRegex(refused, r"(?s)state ends at .* ago.*did not answer: a \(10.78.0.1:7070\).*nothing was changed")
+        self.assertIn("pass --yes", b.error("init", "--recover", "--foreground", root=True))
+        b.start("init", "--recover", "--yes")
         self.assertNotEqual(b.json("cluster", "status")["cluster_id"], first)
-        # A backup that is two intervals later shows that a has had a leader for long enough.
-        for _ in range(3):
-            wait_for("a backup", lambda at=stored_at: (a.machines()["a"]["backup_at"] or "") > at, interval=1)
-            stored_at = a.machines()["a"]["backup_at"]
+        wait_for("a backup", lambda: (a.machines()["a"]["backup_at"] or "") > stored_at, interval=1)
+        a.drigs("queue", "set", "later")
         shutil.copytree(max(a.dir.glob("backups/2*")), b.disk / "tmp/backup")
         b.plug_in()
         wait_for("b to give way", lambda: list(b.dir.glob("set-aside/*/controller")))
@@ -33,7 +32,7 @@ class Lineage(MachinesTest):
         (aside,) = b.dir.glob("set-aside/*/controller/log.db")
         a.wait_for_status("b: the jobs, secrets and job data")
         cause = a.wait_for_problem("lineage", "b")["cause"]
-        self.assertRegex(cause, f"set aside in /var/lib/drigs/set-aside/{aside.parts[-3]}/controller, because nobody confirmed")
+        self.assertRegex(cause, f"set aside in /var/lib/drigs/set-aside/{aside.parts[-3]}/controller, because nobody used")
         self.assertIn(cause, b.log.read_text())
         self.assertEqual(a.json("cluster", "status")["cluster_id"], first)
         self.assertEqual((a.state(running), a.json("inspect", f"{running}.0")["attempt"]), ("RUNNING", 1))

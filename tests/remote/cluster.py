@@ -202,6 +202,9 @@ class Cluster(Client):
         for flag, value in {"--name": worker.name, "--cpus": 16, "--memory": "64G", "--gpus": "none", "--run-as": self.run_as}.items():
             if value and flag not in given:
                 worker.args += [flag, value]
+        if self.run_as == "agent":
+            # As in `drigs lab`, so that services start although all jobs share an account.
+            worker.env.setdefault("DRIGS_SINGLE_USER", "true")
         if not join:
             worker.env["DRIGS_TOKEN"] = self.drigs("token", "create", "--role", "worker").stdout.strip()
             if self.ca:

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import signal
 import sqlite3
 import subprocess
@@ -22,6 +23,15 @@ class Deletions(ClusterTest):
         terminal.type(reply + "\n")
         return question, terminal.wait()
 
+    def assert_needs_yes(self, *args):
+        """A piped answer confirms nothing, and neither does a typed one if the question goes to a redirected stderr."""
+        keyboard, terminal = os.openpty()
+        with open(keyboard, "wb", buffering=0) as keys, open(terminal, "rb") as stdin:
+            keys.write(b"y\n")
+            for options in {}, {"input": "y\n"}, {"stdin": stdin}:
+                done = self.cluster.drigs(*args, check=False, **options)
+                self.assertEqual((done.returncode, "pass --yes" in done.stderr), (2, True), done.stderr)
+
     def test_a_filter_asks_before_it_cancels_the_jobs_of_others(self):
         cluster, ann = self.cluster, self.cluster.token("ann")
 
@@ -40,11 +50,22 @@ class Deletions(ClusterTest):
             job = submit("a", token)
             self.assertEqual((Terminal(cluster, "cancel", *flags.format(job).split()).wait(), cluster.state(job)), (0, "CANCELLED"))
         job = submit("a", ann)
+        self.assert_needs_yes("cancel", "--name", "a")
+        self.assertEqual(cluster.json("cancel", "--name", "a", "--yes"), [{"id": str(job), "done": "cancelled"}])
+        # A script needs no flag for its own jobs.
+        job = submit("a")
         self.assertEqual(cluster.json("cancel", "--name", "a"), [{"id": str(job), "done": "cancelled"}])
+
+    def test_deleting_a_worker_needs_a_confirmation(self):
+        worker = self.cluster.add_worker()
+        worker.destroy()
+        self.assert_needs_yes("worker", "delete", worker.name)
+        self.assertEqual(self.answer("n", "worker", "delete", worker.name)[1], 1)
+        self.assertIn(worker.name, self.cluster.drigs("workers").stdout)
 
     def test_a_lower_retention_asks_with_the_amount(self):
         cluster = self.cluster
-        self.addCleanup(cluster.drigs, "storage", "settings", "--retention", "30d")
+        self.addCleanup(cluster.drigs, "storage", "settings", "--retention", "30d", "--yes")
         job = cluster.submit("--wait", "-C", "/var/tmp", "--artifacts", "out", "--", "sh", "-c", "head -c 3M /dev/zero >out")
         before = cluster.json("storage", "settings")
         self.assertIn("No job's data is that old", self.answer("n", "storage", "settings", "--retention", "1d")[0])
@@ -52,10 +73,11 @@ class Deletions(ClusterTest):
         lower = ["storage", "settings", "--quota", "1G", "--retention", "1s"]
         question, code = self.answer("n", *lower)
         self.assertRegex(question, r"deletes 3(\.0)?M of \d+ job")
+        self.assert_needs_yes(*lower)
         self.assertEqual((code, cluster.json("storage", "settings")), (1, before))
         for flags in ["60d"], ["50d", "--yes"]:
             self.assertEqual(Terminal(cluster, "storage", "settings", "--retention", *flags).wait(), 0)
-        cluster.drigs("storage", "settings", "--retention", "40d")
+        cluster.drigs("storage", "settings", "--retention", "55d")
         self.assertIn("out", cluster.drigs("artifacts", job).stdout)
         self.assertEqual(self.answer("y", *lower)[1], 0)
         wait_for("the expiry", lambda: "EXPIRED" in cluster.drigs("events", "--job", job).stdout)

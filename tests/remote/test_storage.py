@@ -177,7 +177,7 @@ class ThreeControllers(ClusterTest):
     def test_retention_deletes_the_chunks_of_finished_jobs(self):
         job, _, stored = self.store_chunks()
         self.assertRegex(self.cluster.drigs("inspect", job).stdout, r"Data expires .*in (29d|30d)")
-        self.cluster.drigs("storage", "settings", "--retention", "3s")
+        self.cluster.drigs("storage", "settings", "--retention", "3s", "--yes")
         self.addCleanup(self.cluster.drigs, "storage", "settings", "--retention", "30d")
         wait_for("expiry", lambda: collect(self.cluster) and all(chunks(it).isdisjoint(stored) for it in self.cluster.controllers))
         self.assertEqual(self.cluster.drigs("events", "--job", job).stdout.count("EXPIRED"), 1)

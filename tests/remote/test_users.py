@@ -1,7 +1,5 @@
 """`drigs user`, `whoami`, `jobs --me` and `worker drain --wait`."""
 
-import os
-import pty
 import shutil
 import subprocess
 import unittest
@@ -9,6 +7,7 @@ import unittest
 from cluster import Cluster, ClusterTest
 from drigs_testing import DRIGS, TIMEOUT, wait_for
 from logins import log_in
+from terminal import Terminal
 
 
 class Users(ClusterTest):
@@ -52,16 +51,15 @@ class Users(ClusterTest):
         ann.wait_for_output(running, "ready")
         error = cluster.error("user", "delete", "ann")
         self.assertRegex(error, r"(?s)1 token.*1 unfinished job.*1 secret.*2 jobs.*the home.*the jobs remain.*--yes")
-        keyboard, terminal = pty.openpty()
-        self.addCleanup(os.close, keyboard)
-        self.addCleanup(os.close, terminal)
-        os.write(keyboard, b"\ny\n")
-        self.assertIn("aborted", cluster.error("user", "delete", "ann", stdin=terminal))
+        refusal = Terminal(cluster, "user", "delete", "ann")
+        refusal.type("\n")
+        refusal.expect("aborted")
         self.assertEqual(ann.state(running), "RUNNING")
 
-        removal = cluster.spawn(DRIGS, "user", "delete", "ann", stdin=terminal, stderr=subprocess.PIPE)
-        self.assertTrue(any("waiting for 1 job" in line for line in removal.stderr))
-        removal.kill()
+        removal = Terminal(cluster, "user", "delete", "ann")
+        removal.type("y\n")
+        removal.expect("waiting for 1 job")
+        removal.process.kill()
         self.assertIn("first run `drigs user delete ann`", cluster.error("user", "create", "ann"))
         cluster.drigs("user", "create", "an")
         cluster.drigs("user", "delete", "ann", "--yes")

@@ -93,15 +93,15 @@ backup_is_restored_in_place() {
     prints 'still works' drigs init --restore /root/backup
     systemctl stop drigs-controller
     rm -r /var/lib/drigs/controller
-    drigs init --restore /root/backup
+    drigs init --restore /root/backup --yes
     data_is_intact
 }
 
 backup_is_restored_on_an_empty_machine() {
     drigs leave --force
     rm -r /var/lib/drigs /etc/drigs/*
-    drigs init --restore /root/backup --address 127.0.0.1 --name second
-    drigs worker delete guest
+    drigs init --restore /root/backup --address 127.0.0.1 --name second --yes
+    drigs worker delete guest --yes
     data_is_intact
     job_reads_no_secret run_as_ann
 }

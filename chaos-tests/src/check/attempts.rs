@@ -32,11 +32,10 @@ const EFFECT_WINDOW: Micros = 60_000_000;
 const RESUME_ALLOWANCE: Micros = 1_000_000;
 const SUSPEND: &str = "suspend-worker";
 /// Nemeses that may end attempts, because they disconnect a worker, kill its shims or cut its power.
-const ENDS_WORK: [&str; 19] = [
+const ENDS_WORK: [&str; 18] = [
     POWER_OFF,
     VOTER_LOSS,
     // The machine can report its reboot only when its link returns.
-    "recover-unplugged",
     "recover-forgotten",
     "recover-contested",
     "kill-worker",

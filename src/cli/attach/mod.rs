@@ -3,6 +3,7 @@
 pub(crate) mod console;
 pub(crate) mod exec;
 pub(crate) mod local_gateway;
+mod local_owner;
 pub(crate) mod outage;
 pub(crate) mod port_forward;
 pub(crate) mod running;

@@ -25,7 +25,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     Failure, Session,
-    attach::{console, running},
+    attach::{console, local_owner, running},
     job::lookup::{Among, JobArg},
 };
 use drigs_client::api::{
@@ -43,14 +43,17 @@ pub struct PortForwardArgs {
     /// Ports to forward, each as REMOTE or LOCAL:REMOTE. LOCAL defaults to REMOTE; 0 or nothing before the colon picks a free port
     #[arg(value_name = "PORT", required = true)]
     ports: Vec<PortPair>,
-    /// Local address to listen on. Anyone who can reach it can use the job's port
+    /// Local address to listen on. Unless it is a loopback address, anyone who can reach it can use the job's port
     #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
     address: IpAddr,
+    /// Let all accounts of this machine use the forwarded ports, instead of only yours
+    #[arg(long)]
+    all_users: bool,
     /// Node of a multi-node job, counted from 0
     #[arg(long, value_name = "N", default_value_t = 0)]
     node: u32,
     /// Connect stdin and stdout to one port, for ssh's ProxyCommand
-    #[arg(long, conflicts_with = "address")]
+    #[arg(long, conflicts_with_all = ["address", "all_users"])]
     stdio: bool,
 }
 
@@ -106,7 +109,9 @@ pub async fn run(args: PortForwardArgs, session: &mut Session<'_>) -> Result<(),
     }
     let forwarder = Forwarder::new(&args, session).await?;
     forwarder.check_access().await?;
-    if !args.address.is_loopback() {
+    let is_loopback = args.address.to_canonical().is_loopback();
+    let is_private = is_loopback && !args.all_users;
+    if !is_loopback {
         let address = args.address;
         session.screen.note(format!("warning: anyone who can reach {address} can use the forwarded ports to connect to the job"));
     }
@@ -121,7 +126,7 @@ pub async fn run(args: PortForwardArgs, session: &mut Session<'_>) -> Result<(),
     let state = loop {
         tokio::select! {
             Some((socket, port)) = incoming.next() => match socket {
-                Ok(socket) => connections.push(forwarder.forward(socket, port)),
+                Ok(socket) => connections.push(forwarder.forward(socket, port, is_private)),
                 Err(error) => {
                     session.screen.note(format!("cannot accept a connection: {error}"));
                     sleep(ACCEPT_BACKOFF).await;
@@ -211,7 +216,15 @@ impl<'a> Forwarder<'a> {
         }
     }
 
-    async fn forward(&self, socket: TcpStream, port: u16) -> Result<(), ApiError> {
+    async fn forward(
+        &self,
+        socket: TcpStream,
+        port: u16,
+        is_private: bool,
+    ) -> Result<(), ApiError> {
+        if is_private {
+            check_owner(&socket).await?;
+        }
         let socket = ForwardedSocket::new(socket).map_err(api_error)?;
         socket.splice(&self.open(port).await?).await
     }
@@ -237,6 +250,18 @@ impl<'a> Forwarder<'a> {
             }
         }
     }
+}
+
+async fn check_owner(socket: &TcpStream) -> Result<(), ApiError> {
+    let cause = match local_owner::is_own(socket).await {
+        Ok(true) => return Ok(()),
+        Ok(false) => String::from("no program of your account holds it"),
+        Err(error) => format!("its account is unknown ({error})"),
+    };
+    let message = format!(
+        "refused a connection, because {cause}; --all-users allows every account of this machine"
+    );
+    Err(ApiError::new(ErrorKind::Denied, message))
 }
 
 async fn forward_stdio(stream: Duplex) -> Result<(), ApiError> {

@@ -278,7 +278,8 @@ fn remote_settings(spec: &JobSpec, checkpoints: String) -> [(&'static str, Strin
         let prefix = if service.keep_prefix { ", keeps its path prefix" } else { "" };
         let model = service.model.as_ref().map(|name| format!(", model {name}"));
         let sleep = service.sleep_after.map(|time| format!(", sleeps after {time}"));
-        let more = String::from_iter(model.into_iter().chain(sleep));
+        let open = service.open_port.then(|| String::from(", port open on its worker"));
+        let more = String::from_iter(model.into_iter().chain(sleep).chain(open));
         format!("{}, for {callers}, readiness check {check}{prefix}{more}", service.name)
     });
     [

@@ -99,7 +99,8 @@ impl Processes {
             .args(["--gpus", &self.layout.gpus])
             // The workers' resources are simulated, and all jobs run as the lab's owner.
             .args(["--limits", &setting("DRIGS_LIMITS", "false")])
-            .args(["--run-as", &setting("DRIGS_RUN_AS", "agent")]);
+            .args(["--run-as", &setting("DRIGS_RUN_AS", "agent")])
+            .arg("--single-user");
         self.spawn(name.to_owned(), command)
     }
 

@@ -13,8 +13,8 @@ use serde::Serialize;
 
 use self::document::Document;
 use crate::Failure;
-use drigs_client::prompt::{self, NoTerminal};
 use drigs_client::api::json;
+use drigs_client::prompt::{self, NoTerminal};
 use drigs_client::telemetry::sanitize::{sanitize, sanitize_with_colours};
 use drigs_core::model::{Millis, Timestamp};
 

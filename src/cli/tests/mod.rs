@@ -714,7 +714,7 @@ fn job_actions() {
         "#]],
     );
     check_calls(
-        "cancel -u eve",
+        "cancel -u eve --yes",
         expect![[r#"
             ! cancelled 16
             ! cancelled 15

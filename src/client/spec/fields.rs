@@ -436,6 +436,11 @@ job_fields! {
             .node_key("service.shared", Kind::Bool, Node::boolean)
             .write_some(|spec| Some(json!(spec.remote().service.as_ref()?.shared)))
             .apply(|spec, shared| spec.remote_mut().service.get_or_insert_default().shared = shared);
+        /// Let anyone who reaches the worker connect to the service's port without a token. A shared worker that cannot close the port needs this.
+        service_open_port: Option<bool> => flag(NETWORK, "--service-open-port", value::switch)
+            .node_key("service.open_port", Kind::Bool, Node::boolean)
+            .write_some(|spec| spec.remote().service.as_ref()?.open_port.then_some(json!(true)))
+            .apply(|spec, is_open| spec.remote_mut().service.get_or_insert_default().open_port = is_open);
         /// Keep /USER/NAME in the paths of the service's requests, as JupyterLab needs. The job finds it in DRIGS_SERVICE_PREFIX.
         service_keep_prefix: Option<bool> => flag(NETWORK, "--service-keep-prefix", value::switch)
             .node_key("service.keep_prefix", Kind::Bool, Node::boolean)

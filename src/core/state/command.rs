@@ -354,6 +354,11 @@ impl Command {
                 PRIVACY_LEVEL
             }
             Command::ChangeRules(RuleChange::Role { .. }) => PRIVACY_LEVEL,
+            Command::SubmitJob(submission) | Command::SubmitJobWithFiles { submission, .. }
+                if submission.spec.remote().service.as_ref().is_some_and(|it| it.open_port) =>
+            {
+                PRIVACY_LEVEL
+            }
             _ => FLOOR,
         }
     }

@@ -76,8 +76,7 @@ pub async fn rebuild(
     let rebuild = async {
         let current = lineage::known(layout).of(&state.cluster_id);
         let rebuilt_at = wall_clock().max(Timestamp(current.rebuilt_at.0 + 1));
-        let next =
-            Some(Lineage { rebuilt_at, ..Lineage::default() });
+        let next = Some(Lineage { rebuilt_at, ..Lineage::default() });
         lineage::store(layout, &KnownLineage { current, next })?;
         remove(&layout.moved())?;
         if args.restore.is_none() {

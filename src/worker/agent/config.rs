@@ -146,6 +146,9 @@ pub struct WorkerArgs {
     /// Take only this user's jobs [default for a personal worker: the user of its join token; with the cluster secret, your account's name]
     #[arg(long, env = "DRIGS_OWNER", value_name = "USER", help_heading = JOBS)]
     pub owner: Option<String>,
+    /// All jobs are one person's, as in `drigs lab`
+    #[arg(long, env = "DRIGS_SINGLE_USER", value_parser = BoolishValueParser::new(), hide = true)]
+    pub single_user: bool,
     /// Program to run as the worker's user before each job. The job starts only if the program succeeds
     #[arg(long, env = "DRIGS_PROLOG", value_name = "FILE", help_heading = JOBS)]
     pub prolog: Option<PathBuf>,
@@ -215,6 +218,8 @@ pub struct Config {
     pub limits: bool,
     pub run_as: RunAs,
     pub tenancy: Tenancy,
+    /// Whether all jobs are one person's, although the worker takes them under any name.
+    pub single_user: bool,
     pub hooks: Hooks,
 }
 
@@ -301,6 +306,7 @@ impl WorkerArgs {
             retention: Retention { age, bytes: kept.0, ..Retention::default() },
             output_age,
             limits: self.limits,
+            single_user: self.single_user,
             run_as: RunAs::parse(self.run_as.as_deref()).context("--run-as")?,
             hooks: Hooks {
                 prolog: self.prolog.map(hook_path).transpose().context("--prolog")?,

@@ -98,7 +98,7 @@ fn run_attempt(
             // The prolog may have started MPS, or copied data.
             launch.scratch.shared_memory =
                 launch.scratch.shared_memory && !scratch::needs_host_shm(&launch);
-            let mounted = reuse.shared_memory.set_private(launch.scratch.shared_memory);
+            let mounted = reuse.mounts.enter(&launch.scratch);
             let mount_files = |()| match launch.scratch.working_dir {
                 Some(_) => crate::data::earlier_path::mount(&dir, launch.working_dir.as_ref()),
                 None => Ok(()),
@@ -116,7 +116,7 @@ fn run_attempt(
         Err(mut exit) => {
             reuse.disable();
             watchdog.send(None)?;
-            reuse.shared_memory.set_private(false)?;
+            reuse.mounts.leave()?;
             // Run the epilog even after a failed start, to undo the prolog's setup.
             let prepared = dir.prepared().ok();
             exit.epilog = prepared.and_then(|it| hook::epilog(proof, &dir, &it.launch, &exit));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 
 use super::pool::Membership;
-use super::scratch::SharedMemory;
+use super::scratch::Mounts;
 use crate::data::attempt_dir::Launch;
 use crate::system::sys::{self, Reaped};
 use drigs_core::model::{AttemptId, Millis};
@@ -24,12 +24,12 @@ pub struct Reuse {
     membership: Option<Membership>,
     /// The CPU time of the shim's earlier attempts.
     pub prior_cpu: Duration,
-    pub shared_memory: SharedMemory,
+    pub mounts: Mounts,
 }
 
 impl Reuse {
     pub fn new(membership: Option<Membership>) -> Reuse {
-        Reuse { membership, prior_cpu: Duration::ZERO, shared_memory: SharedMemory::default() }
+        Reuse { membership, prior_cpu: Duration::ZERO, mounts: Mounts::default() }
     }
 
     pub fn is_possible(&self) -> bool {

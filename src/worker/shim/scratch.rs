@@ -1,4 +1,4 @@
-//! Gives an attempt its [`Scratch`](crate::data::attempt_dir::Scratch) directories.
+//! Gives an attempt its [`Scratch`] directories.
 
 use std::{
     ffi::CStr,
@@ -19,21 +19,23 @@ use rustix::{
 };
 
 use super::script::Script;
-use crate::data::attempt_dir::{AttemptDir, DataDir, Launch, TMP_LINK, create_owned_dir};
+use crate::data::attempt_dir::{AttemptDir, DataDir, Launch, Scratch, TMP_LINK, create_owned_dir};
 use crate::data::compile_caches::{self, Slot};
 use crate::data::settings::setup::Entry;
 use crate::system::{
     env::{DEFAULT_MPS_SOCKET, MPS, TMPDIR},
-    sys,
+    private_proc, sys,
 };
 use drigs_client::api::step::is_compile_cache;
 
-/// A mount namespace with its own `/dev/shm`. The shim itself is in it, so that all ranks, steps and sessions share it, and the kernel
-/// frees the memory even if the shim is killed.
+/// A mount namespace with its own `/dev/shm` or `/proc`. The shim itself is in it, so that all ranks, steps and sessions share it, and the
+/// kernel frees the memory even if the shim is killed.
 #[derive(Debug, Default)]
-pub struct SharedMemory {
+pub struct Mounts {
     /// The machine's namespace and the working directory there, while the shim is in its own.
     host: Option<(File, File)>,
+    has_shm: bool,
+    has_proc: bool,
 }
 
 const SHM: &CStr = c"/dev/shm";
@@ -41,24 +43,34 @@ const SHM: &CStr = c"/dev/shm";
 static OWN_NAME: LazyLock<Option<String>> =
     LazyLock::new(|| Some(nix::unistd::User::from_uid(nix::unistd::geteuid()).ok()??.name));
 
-impl SharedMemory {
-    /// Moves this process into the namespace, or out of it.
-    pub fn set_private(&mut self, is_private: bool) -> io::Result<()> {
-        match &self.host {
-            None if is_private => {
-                let (disk, host) =
-                    (statvfs(SHM)?, (File::open("/proc/self/ns/mnt")?, File::open(".")?));
-                sys::unshare_mounts()?;
-                self.host = Some(host);
-                sys::mount_tmpfs(SHM, disk.f_blocks * disk.f_frsize)?;
-            }
-            Some((namespace, dir)) if !is_private => {
-                move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;
-                fchdir(dir)?;
-                self.host = None;
-            }
-            Some(_) | None => {}
+impl Mounts {
+    /// Moves this process into a namespace with the mounts that are `wanted`, unless it is in one.
+    pub fn enter(&mut self, wanted: &Scratch) -> io::Result<()> {
+        let kinds = (wanted.shared_memory, wanted.private_proc);
+        if kinds == (self.has_shm, self.has_proc) {
+            return Ok(());
         }
+        self.leave()?;
+        if kinds == (false, false) {
+            return Ok(());
+        }
+        let host = (File::open("/proc/self/ns/mnt")?, File::open(".")?);
+        sys::unshare_mounts()?;
+        (self.host, (self.has_shm, self.has_proc)) = (Some(host), kinds);
+        if self.has_shm {
+            let disk = statvfs(SHM)?;
+            sys::mount_tmpfs(SHM, disk.f_blocks * disk.f_frsize)?;
+        }
+        if self.has_proc { private_proc::mount() } else { Ok(()) }
+    }
+
+    /// Moves this process back to the machine's namespace.
+    pub fn leave(&mut self) -> io::Result<()> {
+        if let Some((namespace, dir)) = &self.host {
+            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;
+            fchdir(dir)?;
+        }
+        *self = Mounts::default();
         Ok(())
     }
 
@@ -66,7 +78,8 @@ impl SharedMemory {
     /// task, because deleting it takes milliseconds.
     pub fn finish(&mut self, launch: &Launch) -> io::Result<()> {
         let is_empty = || statvfs(SHM).is_ok_and(|it| it.f_files - it.f_ffree == 1);
-        self.set_private(self.host.is_some() && launch.hooks.epilog.is_none() && is_empty())
+        let may_stay = launch.hooks.epilog.is_none() && (!self.has_shm || is_empty());
+        if may_stay { Ok(()) } else { self.leave() }
     }
 }
 

@@ -21,6 +21,7 @@ use crate::data::attempt_dir::Launch;
 use crate::data::settings::checkpoints::Checkpoints;
 use crate::system::account::switch_user;
 use crate::system::cgroup::{CgroupHandle, Group};
+use crate::system::private_proc;
 use crate::system::process::Process;
 use crate::system::sys::{self, Fork, SingleThreaded};
 use drigs_client::api::exec::EXEC_FAILED;
@@ -81,6 +82,9 @@ pub(super) fn start_gated(
     let (error_pipe, report) = io::pipe()?;
     let (notice_pipe, notices) = io::pipe()?;
     let shim = getpid();
+    if launch.scratch.private_proc {
+        private_proc::show(shim.as_raw_nonzero().get());
+    }
     let cgroups: io::Result<Vec<_>> = launch.groups.iter().map(Group::open).collect();
     let cgroups = cgroups.map_err(StartError::group)?;
     let is_in_setup = launch.instance().is_some()

@@ -39,9 +39,10 @@ use crate::data::attempt_dir::{
 };
 use crate::data::control::{ToAgent, notify_agent};
 use crate::data::secrets;
-use crate::data::settings::setup::SETUP_DONE;
+use crate::data::settings::{port_guard::PortGuard, setup::SETUP_DONE};
 use crate::system::cgroup::Group;
 use crate::system::clock::{BootTime, wall_clock};
+use crate::system::nftables::Table;
 use crate::system::sys::{self, SingleThreaded};
 use drigs_client::telemetry::print_stderr;
 use drigs_core::model::{Millis, submit_context::Variables};
@@ -78,6 +79,8 @@ pub struct Shim {
     steps: StepListener,
     /// The in-memory file from which the Docker client reads secrets.
     _env_file: Option<File>,
+    /// The filter of a private service's port. It lasts as long as this shim, whatever happens to the agent.
+    _port_filter: Option<Table>,
     /// The locks that keep the job's caches and temporary directories from being deleted.
     locks: Vec<File>,
     compiled: Option<crate::data::compile_caches::Slot>,
@@ -109,6 +112,7 @@ impl Shim {
         let (started, started_at) = (BootTime::now(), wall_clock());
         let masker = Masker::new(secrets.values().map(String::as_bytes));
         let env_file = secrets::add_to(&mut launch, secrets).map_err(StartError::secrets)?;
+        let port_filter = guard_port(&launch)?;
         launch.groups.iter().try_for_each(Group::create).map_err(StartError::group)?;
         let mut locks = setup::open(dir, &launch)?;
         scratch::create_tmp(dir, &mut launch).map_err(StartError::runtime_dir)?;
@@ -150,6 +154,7 @@ impl Shim {
             exec: ExecListener::default(),
             steps,
             _env_file: env_file,
+            _port_filter: port_filter,
             exits_seen: 0,
             started,
             outcome,
@@ -347,7 +352,7 @@ impl Shim {
         start::remove_temporary_files(proof, &self.launch);
         setup::close(&self.launch, self.compiled.take(), self.outcome.exit());
         self.read_results(proof);
-        if let Err(error) = reuse.shared_memory.finish(&self.launch) {
+        if let Err(error) = reuse.mounts.finish(&self.launch) {
             print_stderr(format_args!(
                 "cannot leave the mounts of {}: {error}",
                 self.launch.attempt
@@ -594,6 +599,17 @@ impl Shim {
         let limits = limits.into_iter().flatten().filter(|_| !self.is_paused);
         let next = limits.chain(step).chain(self.announce_at()).min();
         next.map_or(max, |at| at.since(now).to_duration().min(max))
+    }
+}
+
+fn guard_port(launch: &Launch) -> Result<Option<Table>, StartError> {
+    let Some(guard) = &launch.port_guard else { return Ok(None) };
+    match guard.load(&format!("drigs-{}-{:.8}", launch.attempt, launch.nonce)) {
+        Err(error) if guard.is_required => Err(StartError::new(PortGuard::refusal(&format!(
+            "it cannot load a packet filter ({}), which needs CAP_NET_ADMIN and Linux 5.12 with nftables",
+            sys::error_text(&error)
+        )))),
+        loaded => Ok(loaded.ok()),
     }
 }
 

@@ -221,6 +221,11 @@ pub(crate) fn mount_overlay(path: &std::path::Path, options: &str) -> io::Result
     mount_new(c"overlay", &CString::new(path.as_os_str().as_encoded_bytes())?, options)
 }
 
+/// Call it only after [`unshare_mounts`].
+pub(crate) fn mount_proc(path: &std::path::Path, options: &str) -> io::Result<()> {
+    mount_new(c"proc", &CString::new(path.as_os_str().as_encoded_bytes())?, options)
+}
+
 /// Returns the version of the system's glibc, or the empty string with another C library.
 pub(crate) fn libc_version() -> String {
     /// `_CS_GNU_LIBC_VERSION`.

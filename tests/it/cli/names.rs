@@ -72,7 +72,7 @@ fn a_name_selects_my_newest_job_with_exactly_that_name() {
             assert_rejected(&user, &[command, "test"], 2, &["`test`", &old, &new]);
         }
     }
-    user.stdout(&["cancel", "-u", "namer"]);
+    user.stdout(&["cancel", "-u", "namer", "--yes"]);
 }
 
 /// The last job is chosen once, so a newer submission cannot replace it (skypilot-org/skypilot#10025).

@@ -42,6 +42,7 @@ fn launch(job: u64, argv: &[&str]) -> Launch {
     ]);
     Launch {
         scratch: Default::default(),
+        port_guard: None,
         dirs: None,
         setup: None,
         attempt: attempt(job),

@@ -70,7 +70,7 @@ class Failures(MachinesTest):
         blocked.destroy()
         old = a.machines()["b"]["controller"]
         b.destroy()
-        wait_for("the worker to be unreachable", lambda: a.drigs("worker", "delete", "b", check=False).returncode == 0, interval=2)
+        wait_for("the worker to be unreachable", lambda: a.drigs("worker", "delete", "b", "--yes", check=False).returncode == 0, interval=2)
         self.network.add("b", number=2).start("join", self.line)
         a.wait_for_roles(a="voter", b="voter", d="voter")
         self.assertGreater(a.machines()["b"]["controller"], old)

@@ -24,11 +24,11 @@ def cluster_id(machine):
     )
 
 
-def recover_alone(machine, *args):
+def recover_alone(machine):
     machine.cut_power()
     machine.boot()
     machine.unplug()
-    machine.start("init", "--recover", *args)
+    machine.start("init", "--recover", "--yes")
 
 
 def damage(machine):
@@ -43,7 +43,7 @@ class Lineages(MachinesTest):
         a, b, c = self.lab("abc")
         a.wait_for_roles(a="voter", b="voter", c="voter")
         bob = a.add_user("bob")
-        recover_alone(c, "--yes")
+        recover_alone(c)
         job = c.store_data()
         a.drigs("user", "delete", "bob", "--yes")
         old, new = cluster_id(a), cluster_id(c)
@@ -82,23 +82,22 @@ class Lineages(MachinesTest):
             "because an admin chose", c.wait_for_problem("lineage", "a")["cause"]
         )
 
-    def test_a_booting_voter_keeps_its_work_unless_the_loss_was_confirmed(self):
+    def test_a_booting_voter_gives_up_the_work_whose_loss_was_confirmed(self):
         a, b = self.lab("ab")
-        for flags, voter, copy in [([], a, b), (["--yes"], b, a)]:
-            a.wait_for_roles(a="voter", b="copy")
-            b.cut_power()
-            job = a.store_data()
-            a.cut_power()
-            recover_alone(b, *flags)
-            b.plug_in()
-            a.power_on()
-            voter.wait_for_roles(**{voter.name: "voter", copy.name: "copy"})
-            self.assertEqual(bool(voter.query("inspect", job)), voter is a)
+        a.wait_for_roles(a="voter", b="copy")
+        b.cut_power()
+        job = a.store_data()
+        a.cut_power()
+        recover_alone(b)
+        b.plug_in()
+        a.power_on()
+        b.wait_for_roles(a="copy", b="voter")
+        self.assertFalse(b.query("inspect", job))
 
     def test_an_unused_recovery_gives_way_and_a_restore_repeats_a_removal(self):
         a, b = self.lab("ab", "--backup-every=10s")
         a.wait_for_roles(a="voter", b="copy")
-        recover_alone(b, "--yes")
+        recover_alone(b)
         b.cut_power()
         bob = a.add_user("bob")
         bob.drigs("secret", "set", "PRIVATE", input="text")

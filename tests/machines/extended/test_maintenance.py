@@ -77,7 +77,7 @@ class Maintenance(MachinesTest):
         b.destroy()
         d.boot()
         backup = max(d.dir.glob("backups/2*"))
-        d.start("init", "--restore", f"{DIR}/backups/{backup.name}")
+        d.start("init", "--restore", f"{DIR}/backups/{backup.name}", "--yes")
         d.wait_for_roles(d="voter", c="copy")
         self.forget(d, "ab")
         d.check_data(job)
@@ -89,7 +89,7 @@ class Maintenance(MachinesTest):
         shutil.copytree(max(c.dir.glob("backups/2*")), new.disk / "tmp/backup")
         self.assertIn("still works", new.error("init", "--restore=/var/tmp/backup", "--foreground", root=True))
         d.destroy()
-        new.start("init", "--restore=/var/tmp/backup")
+        new.start("init", "--restore=/var/tmp/backup", "--yes")
         c.power_on()
         c.drigs("join", new.invite(), root=True)
         new.wait_for_roles(new="voter", c="copy")
@@ -108,7 +108,7 @@ class Maintenance(MachinesTest):
         wait_for("the recovery to notice the running agent", lambda: "first stop the" in b.error("init", "--recover", root=True))
         b.cut_power()
         b.boot()
-        b.start("init", "--recover")
+        b.start("init", "--recover", "--yes")
         self.forget(b, "a")
         b.check_data(job)
         # The old voter is a quorum by itself, but must give way if it returns after all.
@@ -144,4 +144,4 @@ class Maintenance(MachinesTest):
 
     def forget(self, client, names):
         for name in names:
-            wait_for(f"{name} to be lost", lambda it=name: client.drigs("worker", "delete", it, check=False).returncode == 0, interval=2)
+            wait_for(f"{name} to be lost", lambda it=name: client.drigs("worker", "delete", it, "--yes", check=False).returncode == 0, interval=2)

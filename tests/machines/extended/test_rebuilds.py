@@ -50,7 +50,7 @@ class Rebuilds(MachinesTest):
         new = self.network.add("new")
         shutil.copytree(aside, new.disk / "tmp/aside", symlinks=True)
         new.start("init", "--restore=/var/tmp/aside/controller", "--yes")
-        wait_for("a to be deleted", lambda: new.drigs("worker", "delete", "a", check=False).returncode == 0, interval=1)
+        wait_for("a to be deleted", lambda: new.drigs("worker", "delete", "a", "--yes", check=False).returncode == 0, interval=1)
         new.check_data(job)
 
     def test_a_wrong_clock_is_named_and_a_recovery_waits_until_no_controller_answers(self):
@@ -98,7 +98,7 @@ class Rebuilds(MachinesTest):
 
     def test_inspect_tells_of_expired_data(self):
         (a,) = self.lab("a", "--worker-env=DRIGS_KEEP_OUTPUT=1s")
-        a.drigs("storage", "set", "--retention", "1m")
+        a.drigs("storage", "set", "--retention", "1m", "--yes")
         stored = a.store_data()
         a.run("touch", "code")
         stopped = a.submit("--files=code", "--time=2s", "--", "sh", "-c", "touch model; sleep 60")

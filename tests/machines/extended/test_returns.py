@@ -23,11 +23,11 @@ def python(machine: Machine) -> subprocess.CompletedProcess[str]:
 
 
 class Returns(MachinesTest):
-    def recover_without(self, voter: Machine, copy: Machine, *flags: str) -> None:
+    def recover_without(self, voter: Machine, copy: Machine) -> None:
         voter.cut_power()
         copy.cut_power()
         copy.boot()
-        copy.start("init", "--recover", *flags)
+        copy.start("init", "--recover", "--yes")
 
     def start_unplugged(self, machine: Machine) -> None:
         machine.boot()
@@ -38,7 +38,7 @@ class Returns(MachinesTest):
         a, b = self.lab("ab")
         a.wait_for_roles(a="voter", b="copy")
         queued = a.submit("--begin=now+15s", "--exclude=b", "--artifacts=out", "--", "touch", "out")
-        self.recover_without(a, b, "--yes")
+        self.recover_without(a, b)
         b.drigs("queue", "set", "new")
         self.start_unplugged(a)
         self.assertIn("whether the lab was rebuilt", a.error("--deadline=15s", "queue", "set", "old"))
@@ -53,7 +53,7 @@ class Returns(MachinesTest):
         a, b = self.lab("ab")
         a.wait_for_roles(a="voter", b="copy")
         installed = a.dir / "programs" / a.machines()["a"]["program"] / "drigs"
-        self.recover_without(a, b, "--yes")
+        self.recover_without(a, b)
         installed.write_text(LATE_WRITER)
         self.start_unplugged(a)
         a.wait_for_roles(a="voter")
@@ -103,5 +103,5 @@ class Returns(MachinesTest):
         self.assertRegex(a.drigs("leave", root=True).stderr, "kept .*/controller,")
         (archive,) = a.dir.iterdir()
         a.start("init", f"--restore={DIR}/{archive.name}", "--yes", "--name=again")
-        wait_for("the old worker to go", lambda: a.drigs("worker", "delete", "a", check=False).returncode == 0, interval=1)
+        wait_for("the old worker to go", lambda: a.drigs("worker", "delete", "a", "--yes", check=False).returncode == 0, interval=1)
         a.check_data(job)

@@ -71,6 +71,6 @@ class LostWorker(ForwardTest):
         _, forward = self.serve(worker=worker)
         connection = self.open_echo(forward)
         worker.destroy()
-        wait_for("the worker to be removed", lambda: self.cluster.drigs("worker", "delete", worker.name, check=False).returncode == 0)
+        wait_for("the worker to be removed", lambda: self.cluster.drigs("worker", "delete", worker.name, "--yes", check=False).returncode == 0)
         self.assertRaises(ConnectionResetError, read_all, connection)
         forward.wait_for_message("has ended")

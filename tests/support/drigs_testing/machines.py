@@ -6,8 +6,8 @@ Each has its own network, processes, host name, accounts and `/var/lib`, and no 
 import contextlib
 import json
 import os
-import pty
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -143,11 +143,9 @@ class Machine(Client):
         self.network.shell(f"ip link set {self.link} master lan")
 
     def answer(self, text, *args):
-        """Runs `sudo drigs ARGS` on a terminal, on which `text` is typed."""
-        keyboard, terminal = pty.openpty()
-        with open(keyboard, "wb", buffering=0) as keys, open(terminal, "rb") as stdin:
-            keys.write(text.encode())
-            return self.drigs(*args, root=True, check=False, stdin=stdin)
+        """Runs `sudo drigs ARGS` on a terminal, on which `text` is typed. Returns what the terminal shows."""
+        script = ["script", "-qec", shlex.join(["drigs", *args]), "/dev/null"]
+        return self.run(*script, root=True, check=False, input=text).stdout
 
     def release(self, name, statements="", level=None):
         """Returns the path of a new program. It is /run/bin/drigs without a limit on the feature level, or with `level`, and runs the C

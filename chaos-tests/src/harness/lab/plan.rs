@@ -27,7 +27,6 @@ pub enum Nemesis {
     Restore,
     RestoreTwice,
     RestoreBesideMajority,
-    RecoverUnplugged,
     RecoverForgotten,
     RecoverContested,
     WrongClock,

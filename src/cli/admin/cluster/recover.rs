@@ -1,9 +1,6 @@
 //! `drigs cluster recover`: recovery from permanent quorum loss.
 
-use std::{
-    path::PathBuf,
-    time::Duration,
-};
+use std::{path::PathBuf, time::Duration};
 
 use clap::Args;
 use futures::future::join_all;
@@ -60,10 +57,12 @@ pub async fn run(args: RecoverArgs, session: &mut Session<'_>) -> Result<(), Fai
     let confirmed = match (args.yes, args.confirm) {
         (true, _) => survivor.cluster_id.clone(),
         (false, Some(typed)) => typed,
-        (false, None) => session.screen.ask("Type the cluster ID to continue:").map_err(|mut failure| {
-            failure.message += &format!(", or --confirm {}", survivor.cluster_id);
-            failure
-        })?,
+        (false, None) => {
+            session.screen.ask("Type the cluster ID to continue:").map_err(|mut failure| {
+                failure.message += &format!(", or --confirm {}", survivor.cluster_id);
+                failure
+            })?
+        }
     };
     if confirmed.trim() != survivor.cluster_id {
         return Err(Failure::usage(format!(

@@ -17,7 +17,7 @@ message!(ResumeOutput <=> ResumeOutput { attempt, prefers_upload });
 message!(Resume <=> Resume { job, task });
 message!(Input <=> Input { job, task, path, dest });
 message!(Service <=> JobService {
-    name, ready_path, shared, keep_prefix, model, requests_per_task,
+    name, ready_path, shared, open_port, keep_prefix, model, requests_per_task,
     sleep_after: sleep_after_ms,
     wake_timeout: wake_timeout_ms,
 });

@@ -101,6 +101,9 @@ pub struct Service {
     pub ready_path: Option<String>,
     /// Whether all users of the cluster may call the service, instead of only its owner and admins.
     pub shared: bool,
+    /// Whether anyone who reaches the worker may connect to the port of a service that is not shared.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub open_port: bool,
     /// Whether requests reach the job with the path prefix `/USER/NAME`, which the gateway otherwise removes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub keep_prefix: bool,

@@ -60,6 +60,13 @@ pub struct Work {
     pub cache: Option<String>,
 }
 
+impl Work {
+    /// Whether a container must share the machine's network, because ranks and steps reach each other at its address.
+    pub(crate) fn needs_host_network(&self) -> bool {
+        self.gang.is_some() || self.steps.is_some()
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub time: Option<Millis>,

@@ -93,6 +93,7 @@ fn launch_with(
         dirs: None,
         setup: None,
         scratch: Default::default(),
+        port_guard: None,
     }
 }
 

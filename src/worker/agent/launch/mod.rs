@@ -1,6 +1,7 @@
 //! Converts an attempt that the leader assigned to this worker into the command, environment and limits with which its job starts.
 
 mod batch;
+mod port_guard;
 mod scratch;
 
 use std::{
@@ -35,6 +36,8 @@ pub struct LaunchBuilder {
     pub docker: docker::Monitor,
     apptainer: Option<Apptainer>,
     pub groups: Arc<Groups>,
+    /// Whether the controllers give this worker only one user's jobs.
+    pub is_personal: bool,
     config: Arc<Config>,
     dir: DataDir,
     accounts: Accounts,
@@ -61,6 +64,7 @@ impl LaunchBuilder {
             scratch: ScratchPlanner::probe(&dir),
             config,
             dir,
+            is_personal: false,
             own_address: None,
             cluster: String::new(),
             protection: None,
@@ -221,6 +225,10 @@ impl LaunchBuilder {
         let visible = if is_restricted { Visibility::OwnGpus } else { Visibility::AllGpus };
         work.gpu_indices = self.config.gpu_ids.indices(&work.gpus, &snapshot, visible);
 
+        let is_required = !(self.is_personal || self.config.single_user);
+        let guard =
+            port_guard::plan(assignment, &work, docker.as_ref(), &self.config.run_as, is_required)
+                .map_err(|message| outcome_now(EndReason::StartFailed, &message))?;
         let has_gpus = self.config.gpus.is_real();
         let apptainer =
             self.apptainer.as_ref().map(|it| apptainer::settings(it, &self.dir, &work, has_gpus));
@@ -233,6 +241,7 @@ impl LaunchBuilder {
                 match (docker, apptainer) {
                     (Some(docker), _) => docker
                         .with_process_limit(self.groups.process_limit(work.cpus))
+                        .with_guard(guard.as_ref())
                         .launch(&work, &container),
                     (None, Some(settings)) => apptainer::launch(settings, &work, container),
                     (None, None) if container.is_path() => {
@@ -266,7 +275,7 @@ impl LaunchBuilder {
         if container.is_none() && portion.is_some() {
             nccl::mark_default(&mut launch.env, &work.env);
         }
-        launch.portion = portion;
+        (launch.portion, launch.port_guard) = (portion, guard);
         (launch.dirs, launch.setup) = (Some(Box::new(dirs)), setup);
         launch.stdio = batch::stdio_files(assignment, &work, &launch)
             .map_err(|message| outcome_now(EndReason::StartFailed, &message))?;

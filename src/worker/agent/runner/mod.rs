@@ -190,6 +190,7 @@ impl Runner {
         self.attempts.needs_report = true;
         self.cleaner.retention_period = welcome.retention;
         self.transfers.room.enable(welcome.protection);
+        self.starter.builder.is_personal = welcome.tenancy.owner().is_some();
         self.starter.builder.set_cluster(&welcome.cluster_id, welcome.protection).await;
         self.pressure.enable(welcome.protection.then(|| self.starter.builder.memory()));
     }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::files::{FILES, JobFiles};
 use crate::data::settings::apptainer;
 use crate::data::settings::checkpoints::Checkpoints;
+use crate::data::settings::port_guard::PortGuard;
 use crate::data::settings::setup::{JobDirs, Setup};
 use crate::data::settings::steps::StepSettings;
 use crate::data::symptom::{Finding, Symptom};
@@ -103,6 +104,8 @@ pub struct Launch {
     pub setup: Option<Box<Setup>>,
     #[serde(default, skip_serializing_if = "drigs_core::model::is_default")]
     pub scratch: Scratch,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port_guard: Option<PortGuard>,
     /// Submitted files to unpack into the working directory. Not stored in `launch.json`.
     #[serde(skip)]
     pub files: Option<JobFiles>,
@@ -117,6 +120,9 @@ pub struct Scratch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tmp_disk: Option<PathBuf>,
     pub shared_memory: bool,
+    /// Whether the attempt gets a `/proc` without the processes of other users.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub private_proc: bool,
     /// The directory to mount at the working directory's path, if that is the path of an earlier attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub working_dir: Option<String>,

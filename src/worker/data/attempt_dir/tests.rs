@@ -18,6 +18,7 @@ fn attempt(job: u64) -> AttemptId {
 fn launch(job: u64) -> Launch {
     Launch {
         scratch: Default::default(),
+        port_guard: None,
         dirs: None,
         setup: None,
         attempt: attempt(job),

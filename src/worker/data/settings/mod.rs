@@ -3,5 +3,6 @@
 pub mod apptainer;
 pub mod checkpoints;
 pub mod command;
+pub mod port_guard;
 pub mod setup;
 pub mod steps;

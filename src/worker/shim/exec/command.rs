@@ -97,11 +97,14 @@ impl Command {
         let (mut pipes, streams) = Pipes::new()?;
         pipes.stderr_first = true;
         let request = ExecRequest { stdin: true, ..ExecRequest::default() };
-        Command::start_on(proof, launch, &request, pipes, streams, || {
+        let command = Command::start_on(proof, launch, &request, pipes, streams, || {
             // This closes the pipe on which the parent waits for `exec`.
             sys::close_from(3);
             sys::exit_now(main().into())
-        })
+        })?;
+        // It may start commands, and lacks the right to show itself to them.
+        crate::system::private_proc::show(command.main.process.pid);
+        Ok(command)
     }
 
     /// Starts the command that `launch` describes, on pipes or on a pseudo-terminal as the client's `request` asks.

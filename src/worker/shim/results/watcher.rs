@@ -170,6 +170,10 @@ fn run(task: &Task<'_>, dir: &AttemptDir, shim: i32, mut socket: &UnixStream) ->
         false => BTreeSet::new(),
     };
     sys::set_oom_score(0);
+    // The watcher follows chains of parents, which pass through processes that the user cannot see.
+    if task.launch.scratch.private_proc {
+        crate::system::private_proc::leave()?;
+    }
     switch_user(task.dirs.account.as_ref())?;
     let mut logs =
         Logs::new(Places::of(task.launch, settings, dir, task.started_at), task.history.clone());

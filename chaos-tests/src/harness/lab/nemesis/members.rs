@@ -36,6 +36,6 @@ pub fn reinstall(injection: &mut Injection) -> anyhow::Result<()> {
     injection.lab.machine(&name).wipe()?;
     injection.observed("its disk is empty");
     injection.pause(0.0..25.0);
-    health::within(60, || injection.lab.access.run_drigs(&["worker", "delete", &name]))?;
+    health::within(60, || injection.lab.access.run_drigs(&["worker", "delete", &name, "--yes"]))?;
     injection.lab.join(&name)
 }

@@ -49,7 +49,6 @@ pub fn inject(injection: &mut Injection) -> anyhow::Result<()> {
         Nemesis::Restore => rebuild::restore(injection, 1),
         Nemesis::RestoreTwice => rebuild::restore(injection, 2),
         Nemesis::RestoreBesideMajority => rebuild::restore_beside_majority(injection),
-        Nemesis::RecoverUnplugged => rebuild::recover_unplugged(injection, Recovery::Unconfirmed),
         Nemesis::RecoverForgotten => rebuild::recover_unplugged(injection, Recovery::Confirmed),
         Nemesis::RecoverContested => rebuild::recover_unplugged(injection, Recovery::Used),
         Nemesis::WrongClock | Nemesis::LongShutdown | Nemesis::LateCopies => {

@@ -18,7 +18,6 @@ use crate::harness::{
 
 #[derive(Clone, Copy, PartialEq)]
 pub enum Recovery {
-    Unconfirmed,
     Confirmed,
     /// The recovery is confirmed, and a user then writes to the recovered cluster.
     Used,
@@ -30,7 +29,7 @@ struct Backup {
     index: u64,
 }
 
-/// Longer than the 30 s for which a majority must have had a leader to win over an unconfirmed recovery.
+/// How long the majority goes on working beside a recovered cluster.
 const MAJORITY_AGE: Duration = Duration::from_secs(35);
 
 /// All machines lose power, and one restores a backup. With a `count` of 2, a later backup is restored first.
@@ -79,9 +78,7 @@ pub fn recover_unplugged(injection: &mut Injection, recovery: Recovery) -> anyho
     injection.lab.power_off(slice::from_ref(&name))?;
     trial::check_serves(injection.lab, injection.fault)?;
     let machine = injection.lab.power_on(&name)?;
-    let mut init = vec!["init", "--recover"];
-    init.extend((recovery != Recovery::Unconfirmed).then_some("--yes"));
-    machine.start(&init, "")?;
+    machine.start(&["init", "--recover", "--yes"], "")?;
     machine.wait_until_ready()?;
     injection.observed("the machine leads a cluster of its own");
     let lab = &mut *injection.lab;

@@ -12,6 +12,7 @@ use tracing::{info, warn};
 
 use crate::agent::driver::{Work, native};
 use crate::data::settings::checkpoints::RESTORE;
+use crate::data::settings::port_guard::{Network, PortGuard};
 use crate::system::docker::container::{COMMAND_TIMEOUT, Contained, daemon_version, run};
 use crate::system::env::{CONTAINER_CACHE as CACHE, CONTAINER_HOME as HOME, affects_client};
 use crate::{data::attempt_dir::Launch, system::tool::on_path};
@@ -33,6 +34,8 @@ pub struct Docker {
     is_podman: bool,
     /// The limit on a container's processes and threads.
     process_limit: Option<u64>,
+    /// The container's MAC address, unless Docker may choose it.
+    mac: Option<[u8; 6]>,
 }
 
 /// The mechanism that passes GPUs to containers.
@@ -102,7 +105,16 @@ impl Docker {
         let agent_ids = (geteuid().as_raw(), getegid().as_raw());
         let user = User::from_uid(Uid::effective()).ok().flatten();
         let agent_user = user.map_or_else(|| String::from("drigs"), |user| user.name);
-        Docker { client, gpus, agent_user, agent_ids, is_rootless, is_podman, process_limit: None }
+        Docker {
+            client,
+            gpus,
+            agent_user,
+            agent_ids,
+            is_rootless,
+            is_podman,
+            process_limit: None,
+            mac: None,
+        }
     }
 
     /// Whether the machine has GPUs that Docker cannot pass to containers.
@@ -112,6 +124,18 @@ impl Docker {
 
     pub(crate) fn with_process_limit(&self, process_limit: Option<u64>) -> Docker {
         Docker { process_limit, ..self.clone() }
+    }
+
+    /// Gives the container the address by which `guard` recognizes it.
+    pub(crate) fn with_guard(self, guard: Option<&PortGuard>) -> Docker {
+        match guard.map(|it| it.network) {
+            Some(Network::Bridge { mac }) => Docker { mac: Some(mac), ..self },
+            Some(Network::Host { .. }) | None => self,
+        }
+    }
+
+    pub(crate) fn is_rootless(&self) -> bool {
+        self.is_rootless
     }
 
     /// Builds the `docker run` command and the other launch settings that run a job in its container.
@@ -164,9 +188,11 @@ impl Docker {
                 flag("volume", format!("{}:{dir}", work.host_dir.as_ref().unwrap_or(dir)));
             }
         }
-        // Ranks and steps reach each other at the host's address.
-        if work.gang.is_some() || work.steps.is_some() {
+        if work.needs_host_network() {
             flag("network", String::from("host"));
+        }
+        if let Some(mac) = self.mac {
+            flag("mac-address", mac.map(|it| format!("{it:02x}")).join(":"));
         }
         if work.attempt.is_preparation() {
             flag("entrypoint", String::new());
@@ -343,6 +369,7 @@ mod tests {
             is_rootless: false,
             is_podman: false,
             process_limit: None,
+            mac: None,
         }
     }
 
