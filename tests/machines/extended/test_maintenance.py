@@ -144,4 +144,5 @@ class Maintenance(MachinesTest):
 
     def forget(self, client, names):
         for name in names:
-            wait_for(f"{name} to be lost", lambda it=name: client.drigs("worker", "delete", it, "--yes", check=False).returncode == 0, interval=2)
+            delete = ["worker", "delete", name, "--yes"]
+            wait_for(f"{name} to be lost", lambda it=delete: client.drigs(*it, check=False).returncode == 0, interval=2)

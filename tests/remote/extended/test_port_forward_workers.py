@@ -71,6 +71,7 @@ class LostWorker(ForwardTest):
         _, forward = self.serve(worker=worker)
         connection = self.open_echo(forward)
         worker.destroy()
-        wait_for("the worker to be removed", lambda: self.cluster.drigs("worker", "delete", worker.name, "--yes", check=False).returncode == 0)
+        delete = ["worker", "delete", worker.name, "--yes"]
+        wait_for("the worker to be removed", lambda: self.cluster.drigs(*delete, check=False).returncode == 0)
         self.assertRaises(ConnectionResetError, read_all, connection)
         forward.wait_for_message("has ended")
