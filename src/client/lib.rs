@@ -10,6 +10,7 @@
 pub mod api;
 pub mod blob;
 mod clock;
+pub mod command_line;
 pub mod doctor;
 pub mod durable;
 pub mod firewall;

@@ -41,9 +41,14 @@ pub async fn show(
     let line = download.map(|it| compose(&invitation, &it)).transpose()?;
     match (session.screen.format, line) {
         (Format::Table | Format::Wide, Some(line)) => {
-            session
+            if !session
                 .screen
-                .note(format!("\nOn Linux without DRIGS:\n{line}\n\nWith DRIGS installed:"));
+                .confide(format!("\nOn Linux without DRIGS:\n{line}\n\nWith DRIGS installed:"))
+            {
+                session.screen.note(
+                    "note: with -o json, the field `install` has a line for Linux without DRIGS",
+                );
+            }
         }
         (Format::Json | Format::Yaml, line) => result["install"] = line.into(),
         (Format::Table | Format::Wide, None) | (Format::Csv, _) => {}

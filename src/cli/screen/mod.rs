@@ -91,6 +91,16 @@ impl Screen<'_> {
         let _ = writeln!(self.err, "{}", sanitize(&text.to_string()));
     }
 
+    /// Prints a message with a credential, if a person reads stderr. Returns false if stderr is redirected, as to a log.
+    pub fn confide(&mut self, text: impl fmt::Display) -> bool {
+        // Unit tests may run at a terminal too.
+        let is_seen = !cfg!(test) && std::io::IsTerminal::is_terminal(&std::io::stderr());
+        if is_seen {
+            self.note(text);
+        }
+        is_seen
+    }
+
     pub fn warn(&mut self, warnings: impl IntoIterator<Item: fmt::Display>) {
         warnings.into_iter().for_each(|it| self.note(format!("drigs: warning: {it}")));
     }

@@ -1,6 +1,6 @@
 //! The steps after a machine has started.
 
-use std::io;
+use std::io::{self, IsTerminal as _};
 
 use anyhow::ensure;
 
@@ -82,7 +82,10 @@ pub async fn report(
         );
     }
     note(format!("{} is ready: {}", settings.name, describe(status.role)));
-    if purpose.invites {
+    // The line gives full control of the cluster, so it must not end up in a log.
+    if purpose.invites && !io::stdout().is_terminal() {
+        note("to add machines, run `drigs cluster invite`, which prints a `drigs join` line");
+    } else if purpose.invites {
         let status = cluster.drigs(["cluster", "invite"]).status().await?;
         ensure!(status.success(), "cannot create a join line; run `drigs cluster invite`");
     }

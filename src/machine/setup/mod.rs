@@ -64,12 +64,6 @@ pub async fn join(mut args: JoinArgs, daemons: &clap::Command) -> anyhow::Result
         }
     }
     let line = args.line.as_deref().map(enrol::read_line).transpose()?;
-    // Rewriting this process's arguments would not help, because `sudo` has a copy.
-    let is_visible = |line: &str| line != "-" && std::env::args_os().any(|it| it == line);
-    ensure!(
-        !(args.machine.foreground && args.line.as_deref().is_some_and(is_visible)),
-        "with --foreground, the line would stay in the process list, where jobs can read it; write `-` in its place, and then paste the line"
-    );
     if args.ephemeral {
         args.machine.worker_env.push(("DRIGS_EPHEMERAL".into(), "true".into()));
     }
@@ -106,6 +100,9 @@ async fn run(
     let existed = layout.root.exists();
     let (lock, known) = open(&layout, args).await?;
     let changed = known.clone().map(|known| options::change(known, args)).transpose()?;
+    if args.foreground {
+        drigs_client::command_line::conceal_credentials()?;
+    }
     // A second command only changes the settings of a machine that runs in the foreground.
     let is_guest = known.as_ref().is_some_and(|it| it.foreground) && layout.is_agent_running();
     let mut services = (!is_guest).then(|| Services::new(&layout, args.foreground)).transpose()?;
