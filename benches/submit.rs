@@ -1,5 +1,5 @@
 //! Measures durable submissions against etcd puts and Nomad job registrations of similar size, array submission, and the
-//! throughput of short tasks. With `--rest`, compares HTTP with gRPC.
+//! throughput of short tasks. With `--rest`, compares HTTP with gRPC, and with `--tls`, TLS with plain text.
 
 mod common;
 
@@ -50,6 +50,9 @@ struct Options {
     /// Compare submissions over HTTP and gRPC
     #[arg(long, conflicts_with_all = ["submissions_only", "tasks_only"])]
     rest: bool,
+    /// Compare submissions with and without TLS
+    #[arg(long, conflicts_with_all = ["submissions_only", "tasks_only", "rest", "instructions"])]
+    tls: bool,
     /// Count a controller's instructions for each queued submission; needs valgrind
     #[arg(long, conflicts_with_all = ["submissions_only", "tasks_only", "rest"])]
     instructions: bool,
@@ -67,7 +70,7 @@ const TASKS_DEADLINE: Duration = Duration::from_secs(300);
 
 fn main() -> ExitCode {
     let options = Options::parse();
-    let compares = !options.rest && !options.tasks_only && !options.instructions;
+    let compares = !options.rest && !options.tls && !options.tasks_only && !options.instructions;
     let peers = if compares { options.harness.peers() } else { Ok(Peers::default()) };
     common::run(async { measure(options, peers?).await })
 }
@@ -79,7 +82,7 @@ async fn measure(options: Options, peers: Peers) -> anyhow::Result<()> {
         println!("instructions for each queued submission: {count}");
         return Ok(());
     }
-    if options.rest {
+    if options.rest || options.tls {
         return compare_protocols(&options).await;
     }
     if !options.tasks_only {
@@ -127,18 +130,25 @@ impl Options {
     }
 }
 
-/// Submits the same jobs over gRPC and over HTTP.
+/// Submits the same jobs over plain gRPC, and over HTTP or TLS.
 async fn compare_protocols(options: &Options) -> anyhow::Result<()> {
-    let (mut grpc, mut rest) = (Side::default(), Side::default());
+    let (mut grpc, mut other) = (Side::default(), Side::default());
     for round in 1..=options.rounds() {
         submit_to_lab(options, options.length(), true, &mut grpc).await?;
-        submit_over_http(&options.harness, options.length(), &mut rest).await?;
+        if options.tls {
+            let lab = Lab::start_encrypted(options.harness.dir(), LabSize { workers: 1, cpus: 1 })?;
+            submit_to(lab, options, options.length(), true, &mut other).await?;
+        } else {
+            submit_over_http(&options.harness, options.length(), &mut other).await?;
+        }
         println!("round {round} of {} done", options.rounds());
     }
     let mut results =
         ResultTable::new(["", "per second", "p50 ms", "p99 ms", "max ms", "of gRPC's rate"]);
-    for (clients, grpc, rest) in [(FEW, &grpc.few, &rest.few), (MANY, &grpc.many, &rest.many)] {
-        for (name, runs) in [("gRPC", grpc), ("HTTP", rest)] {
+    for (clients, grpc, other) in [(FEW, &grpc.few, &other.few), (MANY, &grpc.many, &other.many)] {
+        for (name, runs) in
+            [("gRPC", grpc), (if options.tls { "gRPC with TLS" } else { "HTTP" }, other)]
+        {
             results.row(&format!("{clients} clients: {name}"), cells(runs, &[grpc]));
         }
     }
@@ -204,7 +214,17 @@ async fn submit_to_lab(
     held: bool,
     side: &mut Side,
 ) -> anyhow::Result<()> {
-    let mut lab = Lab::start(options.harness.dir(), LabSize { workers: 1, cpus: 1 })?;
+    let lab = Lab::start(options.harness.dir(), LabSize { workers: 1, cpus: 1 })?;
+    submit_to(lab, options, length, held, side).await
+}
+
+async fn submit_to(
+    mut lab: Lab,
+    options: &Options,
+    length: Duration,
+    held: bool,
+    side: &mut Side,
+) -> anyhow::Result<()> {
     let clients: Vec<Client> =
         (0..CONNECTIONS).map(|_| lab.client()).collect::<anyhow::Result<_>>()?;
     if !held {

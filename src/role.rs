@@ -17,6 +17,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
+use drigs_client::command_line::conceal_credentials;
 use drigs_client::rpc::{secret::Secret, tls::TlsArgs};
 use drigs_client::telemetry::{self, LogFormat, print_stderr};
 use drigs_controller::{self as controller, ControllerArgs, GatewayArgs, StorageArgs};
@@ -134,6 +135,7 @@ impl ServerArgs {
             // Workers on other machines cannot reach this worker at a loopback address.
             address: self.listen.ip().is_unspecified().then(worker::outer_address).flatten(),
             secret: self.secret,
+            tls: self.tls.setting,
             tls_ca: self.tls.tls_ca,
             cpus: self.cpus,
             memory: self.memory,
@@ -182,7 +184,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(200);
 pub fn controller(args: ControllerArgs) -> ExitCode {
     allocator::switch_to_mimalloc();
     telemetry::init(args.log_format);
-    let config = match args.check() {
+    let config = match conceal_credentials().and_then(|()| args.check()) {
         Ok(config) => config,
         Err(error) => return usage_error("drigs-controller", &error),
     };
@@ -195,7 +197,7 @@ pub fn worker(args: WorkerArgs) -> ExitCode {
     if let Some(action) = args.action.clone() {
         return run_until_signal("drigs-worker", |_| worker::act(action));
     }
-    let config = match args.check() {
+    let config = match conceal_credentials().and_then(|()| args.check()) {
         Ok(config) => config,
         Err(error) => return usage_error("drigs-worker", &error),
     };
@@ -206,8 +208,11 @@ pub fn worker(args: WorkerArgs) -> ExitCode {
 pub fn server(args: ServerArgs) -> ExitCode {
     allocator::switch_to_mimalloc();
     telemetry::init(args.log_format);
-    let (controller, worker) = args.split();
-    let checked = controller.check().and_then(|controller| Ok((controller, worker.check()?)));
+    let (controller, mut worker) = args.split();
+    let checked = conceal_credentials().and_then(|()| controller.check()).and_then(|controller| {
+        worker.tls.is_on = Some(controller.tls.is_some());
+        Ok((controller, worker.check()?))
+    });
     let (mut controller, worker) = match checked {
         Ok(checked) => checked,
         Err(error) => return usage_error("drigs server", &error),

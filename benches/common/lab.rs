@@ -15,7 +15,10 @@ use drigs_client::{
         Api, ClusterView, Consistency, JobAction, JobFilter, JobView, SubmitRequest, TargetRef,
         TaskFilter, TaskView,
     },
-    rpc::client::{Client, ClientConfig},
+    rpc::{
+        client::{Client, ClientConfig},
+        encryption::Caller,
+    },
 };
 use drigs_core::model::{IdempotencyKey, JobId, JobSpec, TaskState, UserName};
 use rustix::process::Signal;
@@ -68,6 +71,20 @@ impl Lab {
 
     /// Starts a lab with extra flags for `drigs lab`.
     pub fn start_with(root: &Path, size: LabSize, flags: &[&str]) -> anyhow::Result<Lab> {
+        Lab::launch(root, size, flags, &[])
+    }
+
+    /// Starts a lab with the certificates that follow from its secret, as a cluster beyond loopback has.
+    pub fn start_encrypted(root: &Path, size: LabSize) -> anyhow::Result<Lab> {
+        Lab::launch(root, size, &["--gpus", "none"], &[("DRIGS_TLS", "on")])
+    }
+
+    fn launch(
+        root: &Path,
+        size: LabSize,
+        flags: &[&str],
+        env: &[(&str, &str)],
+    ) -> anyhow::Result<Lab> {
         let scratch = tempfile::Builder::new()
             .prefix("drigs-")
             .tempdir_in(root)
@@ -76,7 +93,7 @@ impl Lab {
         let (workers, cpus) = (size.workers.to_string(), size.cpus.to_string());
         let flags =
             [&["--controllers", "3", "--workers", &workers, "--cpus", &cpus], flags].concat();
-        let processes = Detached::start(program().into(), dir, &flags, &[])?;
+        let processes = Detached::start(program().into(), dir, &flags, env)?;
         let access = processes.access()?;
         let addresses = access.controllers.split(',').map(str::to_owned).collect();
         Ok(Lab { processes, addresses, token: access.token, scratch })
@@ -84,11 +101,16 @@ impl Lab {
 
     /// Returns a gRPC client with its own connection.
     pub fn client(&self) -> anyhow::Result<Client> {
-        Ok(Client::new(ClientConfig {
-            controllers: self.addresses.clone(),
-            token: Some(self.token.clone()),
-            deadline: CALL_DEADLINE,
-        })?)
+        let caller =
+            Caller { token: Some(&self.token), addresses: &self.addresses, ..Caller::default() };
+        Ok(Client::over(
+            caller.tls()?.into(),
+            ClientConfig {
+                controllers: self.addresses.clone(),
+                token: Some(self.token.clone()),
+                deadline: CALL_DEADLINE,
+            },
+        )?)
     }
 
     /// Returns an HTTP client. `number` selects the controller, round-robin.

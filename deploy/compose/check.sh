@@ -43,6 +43,7 @@ start_lab() {
     compose up -d >"$SCRATCH/up" 2>&1 || { cat "$SCRATCH/up" >&2; fail "the lab does not start"; }
     until_true "three workers are ready" has_ready_workers
     figure "up until three workers are ready" "$(($(now_ms) - begin)) ms"
+    docker exec drigs-controller-1 drigs cluster ca >"$SCRATCH/ca.pem"
     until_true "all healthchecks pass" is_healthy
 }
 
@@ -213,7 +214,7 @@ leader() {
 }
 
 # Through the ports on the host: who is killed or cut off does not answer.
-health() { curl -sf --max-time 1 "http://127.0.0.1:800$1/v1/health"; }
+health() { curl -sf --max-time 1 --cacert "$SCRATCH/ca.pem" "https://127.0.0.1:800$1/v1/health"; }
 field() { grep -oE "\"$1\": *[^,}]+" | head -n 1 | sed -E 's/^"[^"]+": *//'; }
 client() { docker exec "$CLIENT" "$@"; }
 compose() { if docker compose version >/dev/null 2>&1; then docker compose "$@"; else docker-compose "$@"; fi; }

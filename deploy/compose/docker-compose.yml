@@ -49,7 +49,7 @@ x-worker: &worker
   init: true
 
 services:
-  # Makes the cluster's secret once, or takes yours: DRIGS_TOKEN=… docker-compose up -d
+  # Makes the cluster's secret once, or takes yours, of at least 20 characters: DRIGS_TOKEN=… docker-compose up -d
   token:
     image: drigs
     build: ../..
@@ -75,7 +75,7 @@ services:
     <<: *controller
     container_name: drigs-controller-1
     hostname: controller-1
-    environment: {<<: *controller-environment, DRIGS_ID: "1", DRIGS_GATEWAY_URL: "http://127.0.0.1:61001"}
+    environment: {<<: *controller-environment, DRIGS_ID: "1", DRIGS_GATEWAY_URL: "https://127.0.0.1:61001"}
     volumes: ["token:/run/drigs:ro", "controller-1:/var/lib/drigs"]
     ports: ["127.0.0.1:7071:7070", "127.0.0.1:8001:8000", "127.0.0.1:61001:61000"]
 
@@ -83,7 +83,7 @@ services:
     <<: *controller
     container_name: drigs-controller-2
     hostname: controller-2
-    environment: {<<: *controller-environment, DRIGS_ID: "2", DRIGS_GATEWAY_URL: "http://127.0.0.1:61002"}
+    environment: {<<: *controller-environment, DRIGS_ID: "2", DRIGS_GATEWAY_URL: "https://127.0.0.1:61002"}
     volumes: ["token:/run/drigs:ro", "controller-2:/var/lib/drigs"]
     ports: ["127.0.0.1:7072:7070", "127.0.0.1:8002:8000", "127.0.0.1:61002:61000"]
 
@@ -91,7 +91,7 @@ services:
     <<: *controller
     container_name: drigs-controller-3
     hostname: controller-3
-    environment: {<<: *controller-environment, DRIGS_ID: "3", DRIGS_GATEWAY_URL: "http://127.0.0.1:61003"}
+    environment: {<<: *controller-environment, DRIGS_ID: "3", DRIGS_GATEWAY_URL: "https://127.0.0.1:61003"}
     volumes: ["token:/run/drigs:ro", "controller-3:/var/lib/drigs"]
     ports: ["127.0.0.1:7073:7070", "127.0.0.1:8003:8000", "127.0.0.1:61003:61000"]
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import http.client
+import ipaddress
 import json
+import re
 import ssl
 import time
 import uuid
@@ -35,6 +37,9 @@ EVENTS = {"Accept": "text/event-stream"}
 QUIET = 60.0
 #: The header that makes a write take effect once, and never after a later one.
 WRITE_KEY = "Drigs-Write-Key"
+#: A token that ends with the fingerprints of its cluster's CAs.
+PINNED_TOKEN = re.compile(r"drigs_.+_[0-9a-f]{64}(-[0-9a-f]{64})+")
+CA_REMEDY = "set DRIGS_TLS_CA to a file with the output of `drigs cluster ca`"
 
 
 class NotSent(Unreachable):
@@ -58,6 +63,8 @@ class Transport:
         self.urls = [_checked(url) for url in urls]
         self.saved: SavedUrls | None = None
         self.token = token
+        if token and PINNED_TOKEN.fullmatch(token) and (plain := [url for url in self.urls if _leaves_in_plain_text(url)]):
+            raise ValueError(f"this token's cluster uses TLS, so it is not sent to {plain[0]}; write https://, and {CA_REMEDY}")
         self.patience = patience
         self._client_id = uuid.uuid4()
         is_encrypted = any(url.startswith("https") for url in self.urls)
@@ -173,6 +180,8 @@ class Transport:
                 connection.sock = trust.wrap_socket(connection.sock, server_hostname=connection.host)
         except LookupPending:
             raise
+        except ssl.SSLCertVerificationError as error:
+            raise NotSent(f"cannot connect to {url}: {error}; check the host name, and {CA_REMEDY}") from error
         except OSError as error:
             raise NotSent(f"cannot connect to {url}: {error}") from error
         try:
@@ -226,6 +235,15 @@ def _checked(url: str) -> str:
     if parts.scheme not in ("http", "https") or not parts.hostname:
         raise ValueError(f"{url!r} is not a valid controller URL; use the form http://host:8000")
     return url
+
+
+def _leaves_in_plain_text(url: str) -> bool:
+    parts = urlsplit(url)
+    try:
+        address = ipaddress.ip_address(parts.hostname or "")
+    except ValueError:
+        return parts.scheme == "http" and parts.hostname != "localhost"
+    return parts.scheme == "http" and not (address.is_loopback or address.is_unspecified)
 
 
 def _said(query: Query) -> dict[str, str]:

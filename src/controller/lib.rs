@@ -58,8 +58,8 @@ use self::{
 };
 use drigs_client::api::ApiError;
 use drigs_client::rpc::{
-    account::current_user, connector::Connector, dialer::Dialer, discovery, known_cluster,
-    peer::Peer, server,
+    account::current_user, connector::Connector, dialer::Dialer, discovery, encryption,
+    known_cluster, peer::Peer, server,
 };
 use drigs_client::telemetry::traces;
 
@@ -92,6 +92,8 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
     let clock = Clock::start();
     store::reserve::install();
     let raft = Raft::open(raft_config(&config, clock.clone())).await?;
+    encryption::record(&config.data_dir, config.tls.is_none())
+        .with_context(|| format!("cannot write to {}", config.data_dir.display()))?;
     let _reserve =
         store::reserve::hold(&config.data_dir, &Default::default()).inspect_err(|error| {
             warn!(%error, "cannot reserve disk space, so a full disk will stop this controller");

@@ -35,7 +35,7 @@ pub struct Launch {
 const CONTROLLER_NICE: i32 = -10;
 
 /// The variables that the agent controls.
-pub const RESERVED: [&str; 13] = [
+pub const RESERVED: [&str; 14] = [
     "DRIGS_DATA_DIR",
     "DRIGS_HTTP",
     "DRIGS_ID",
@@ -44,6 +44,7 @@ pub const RESERVED: [&str; 13] = [
     "DRIGS_LISTEN",
     "DRIGS_NAME",
     "DRIGS_PEERS",
+    "DRIGS_TLS",
     "DRIGS_TLS_CA",
     "DRIGS_TLS_CERT",
     "DRIGS_TLS_KEY",

@@ -122,6 +122,8 @@ impl Cluster {
             env.extend(STORAGE_SETTINGS.map(|(name, value)| (name.to_owned(), value.to_owned())));
             let no_docker = format!("unix://{}/no-docker.sock", paths.dir.display());
             env.push((String::from("DOCKER_HOST"), no_docker));
+            // The labs cover TLS. Here, members of the previous release can take part.
+            env.push((String::from("DRIGS_TLS"), String::from("off")));
             (
                 host,
                 Member { id, data_dir, process: None, env, exit_expected: false, is_other: false },
@@ -426,7 +428,7 @@ impl Cluster {
         let output = self.hosts.on(Host::Clients, || {
             let mut command = std::process::Command::new(&self.paths.drigs);
             command.current_dir(self.paths.dir.join("logs"));
-            command.args(args).env("DRIGS_CONTROLLERS", self.addresses());
+            command.args(args).env("DRIGS_CONTROLLERS", self.addresses()).env("DRIGS_TLS", "off");
             command.env("DRIGS_TOKEN", &self.token).output().context("cannot run drigs")
         })?;
         let printed = String::from_utf8_lossy(&output.stdout).into_owned();

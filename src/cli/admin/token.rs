@@ -3,11 +3,11 @@
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 
-use crate::{Failure, Screen, Session, Table, context::connect::usage_error};
-use drigs_client::api::TokenView;
+use crate::{Failure, Screen, Session, Table};
+use drigs_client::api::{Consistency, TokenView};
 use drigs_client::rpc::{
     join::{self, Audience, JoinString},
-    pinned_ca::fingerprint,
+    pinned_ca::add_to_token,
 };
 use drigs_core::model::{
     Grant, Millis, Role, Timestamp, TokenChange, TokenHash, TokenName, UserName,
@@ -119,12 +119,16 @@ async fn create(args: CreateArgs, session: &mut Session<'_>) -> Result<(), Failu
     let (name, token) = issue(grant(&args)?, args.name, lifetime, session).await?;
     let until = validity(lifetime);
     session.screen.note(format!("created token {name}, valid {until}; copy the token now, because it will not be shown again:"));
-    let result = json!({ "name": name, "token": token });
+    let mut result = json!({ "name": name, "token": token });
+    if session.remote.is_none() {
+        return session.screen.show(&result, |_| format!("{token}\n"));
+    }
+    let join = join_string(audience, args.public, token.clone(), session)?;
+    result["join"] = join.encode().into();
+    // Scripts read the token from stdout.
     session.screen.show(&result, |_| format!("{token}\n"))?;
-    if session.remote.is_some() {
-        // The line goes to stderr, because scripts read the token from stdout.
-        let join = join_string(audience, args.public, token, session)?;
-        session.screen.note(format!("{} {}", audience.command(), join.encode()));
+    if !session.screen.confide(join.command_line()) && session.screen.is_table() {
+        session.screen.note("note: with -o json, the field `join` has the join string");
     }
     Ok(())
 }
@@ -150,7 +154,15 @@ pub(super) async fn issue(
         let prefix = if prefix.is_empty() { "user" } else { &prefix };
         format!("{prefix}-{}", &uuid::Uuid::new_v4().simple().to_string()[..6])
     }));
-    let token = name.token(rand::random());
+    let fingerprints = match session.remote {
+        Some(_) => {
+            // The client learns the CA from its first connection.
+            session.api.rules(Consistency::Stale).await?;
+            session.connection()?.fingerprints()?
+        }
+        None => Vec::new(),
+    };
+    let token = add_to_token(&name.token(rand::random()), &fingerprints);
     let hash = TokenHash::of(&token);
     let change = TokenChange::Create { name: name.clone(), hash, grant, lifetime };
     session.api.change_tokens(change).await?;
@@ -165,8 +177,7 @@ pub(super) fn join_string(
     session: &mut Session<'_>,
 ) -> Result<JoinString, Failure> {
     let connection = session.connection()?;
-    let ca = connection.connector().tls().map(|tls| tls.ca_certificates());
-    let ca = ca.transpose().map_err(usage_error)?.iter().flatten().map(fingerprint).collect();
+    let ca = connection.fingerprints()?;
     let mut controllers = args.addresses;
     if controllers.is_empty() {
         controllers = default_addresses(

@@ -125,7 +125,7 @@ async fn add(args: AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let (token_name, token) = token::issue(grant, None, expires, session).await?;
     let join = token::join_string(Audience::User, public, token, session)?;
     let (join_string, controllers) = (&join.encode(), &join.controllers);
-    let line = format!("{} {join_string}", Audience::User.command());
+    let line = join.command_line();
     if !earlier.is_empty() {
         let names = earlier.iter().map(TokenName::as_str).collect::<Vec<_>>().join(" ");
         session.screen.note(format!("note: the earlier logins of {name} still work, with at most the role {role}; to end them, run `drigs token delete {names}`"));

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use clap::{Args, FromArgMatches as _};
+use clap::{Args, FromArgMatches as _, builder::BoolishValueParser};
 use serde::Deserialize;
 
 use crate::{Failure, Format, context::saved_login::SavedLogin};
@@ -16,10 +16,10 @@ use drigs_client::rpc::{
     account::current_user,
     client::{Client, ClientConfig},
     connector::Connector,
+    encryption::Caller,
     join::JoinString,
     proxy::Proxy,
     secret::{self, Secret},
-    tls::{self, Tls},
 };
 use drigs_client::spec::parse_error;
 use drigs_core::model::text::{decode, normalize};
@@ -33,7 +33,10 @@ pub struct GlobalArgs {
     controllers: Option<String>,
     #[command(flatten)]
     secret: Secret<true>,
-    /// CA certificate for verifying the controllers; enables TLS
+    /// Whether to encrypt connections: on or off [default: on beyond loopback, with a secret or token]
+    #[arg(long, global = true, env = "DRIGS_TLS", value_name = "BOOL", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    pub(crate) tls: Option<bool>,
+    /// CA certificate for verifying the controllers [default: the CA of the token or secret]
     #[arg(long, global = true, env = "DRIGS_TLS_CA", value_name = "FILE")]
     pub(crate) tls_ca: Option<PathBuf>,
     /// HTTP proxy for connections to the controllers, such as `http://USER:PASSWORD@HOST:3128`
@@ -60,6 +63,7 @@ pub(crate) struct Config {
     controllers: Option<Controllers>,
     token: Option<String>,
     token_file: Option<PathBuf>,
+    tls: Option<bool>,
     tls_ca: Option<PathBuf>,
     pub(crate) proxy: Option<String>,
     pub(crate) user: Option<String>,
@@ -109,6 +113,11 @@ impl Connection {
 
     pub fn connector(&self) -> &Connector {
         &self.connector
+    }
+
+    /// Returns the fingerprints of the cluster's CAs, or none without TLS. The client must have made a call.
+    pub(crate) fn fingerprints(&self) -> Result<Vec<String>, Failure> {
+        self.connector.tls().map_or(Ok(Vec::new()), |it| it.fingerprints().map_err(usage_error))
     }
 
     pub fn client_config(&self) -> &ClientConfig {
@@ -168,6 +177,7 @@ impl GlobalArgs {
         let given = [
             ("DRIGS_CONTROLLERS", self.controllers.clone().map(Into::into)),
             ("DRIGS_TOKEN", self.secret.read().map_err(usage_error)?.map(Into::into)),
+            ("DRIGS_TLS", self.tls.map(|it| it.to_string().into())),
             ("DRIGS_TLS_CA", self.tls_ca.clone().map(Into::into)),
             ("DRIGS_PROXY", self.proxy.clone().map(Into::into)),
         ];
@@ -196,6 +206,10 @@ impl GlobalArgs {
         let given = self.secret.read().map_err(usage_error)?;
         let is_overridden = self.controllers.is_some() || given.is_some() || self.tls_ca.is_some();
         let login = config_path().zip(config.token.clone()).filter(|_| !is_overridden);
+        // Plain text to the file's cluster says nothing about another one.
+        let setting = self
+            .tls
+            .or(config.tls.filter(|_| self.controllers.is_none() || config.controllers.is_none()));
         let controllers = match (self.controllers, config.controllers) {
             (Some(list), _) | (None, Some(Controllers::Text(list))) => split(&list),
             (None, Some(Controllers::List(list))) => list,
@@ -208,26 +222,27 @@ impl GlobalArgs {
         };
         JoinString::reject_as_token(token.as_deref()).map_err(usage_error)?;
         let ca = self.tls_ca.or(config.tls_ca).filter(|file| !file.as_os_str().is_empty());
-        let tls = ca.clone().map(Tls::for_client).transpose();
-        let mut tls = tls.map_err(|error| Failure::usage(format!("--tls-ca: {error:#}")))?;
-        let login = login.map(|(path, token)| SavedLogin { path, token, uses_tls: tls.is_some() });
+        let token = token.map(|token| token.trim().to_owned()).filter(|token| !token.is_empty());
+        let caller = Caller {
+            setting,
+            ca_file: ca.as_deref(),
+            token: token.as_deref(),
+            addresses: &controllers,
+            ..Caller::default()
+        };
+        let (mut tls, controllers) = (caller.tls().map_err(usage_error)?, caller.hosts());
+        let uses_tls = Connector::from(tls.clone()).tls().is_some();
+        let login = login.map(|(path, token)| SavedLogin { path, token, uses_tls });
         if let (Some(login), Some(ca)) = (&login, &ca)
             && let Some(known) = login.known_cluster(ca)?
         {
             tls = tls.map(|it| it.with_known_cluster(known));
         }
-        let controllers = controllers.iter().map(|name| tls::address(name, tls.is_some()));
-        let controllers = controllers.collect::<anyhow::Result<_>>();
-        let controllers = controllers.map_err(|error| Failure::usage(error.to_string()))?;
         let proxy = self.proxy.or(config.proxy).unwrap_or_default();
         Ok(Connection {
             login,
             connector: Connector::new(tls, Proxy::parse(&proxy).map_err(usage_error)?),
-            client: ClientConfig {
-                controllers,
-                token: token.map(|token| token.trim().to_owned()).filter(|token| !token.is_empty()),
-                deadline,
-            },
+            client: ClientConfig { controllers, token, deadline },
             user: config.user.map_or_else(current_user, UserName::new),
             format,
             no_header: self.no_header,

@@ -29,7 +29,7 @@ use self::{
 use drigs_client::api::{Api, ApiError, Consistency, WorkerView};
 use drigs_client::rpc::{
     client::{Client, ClientConfig},
-    tls,
+    encryption::Caller,
 };
 use drigs_core::model::counted;
 
@@ -108,7 +108,15 @@ fn client(layout: &Layout) -> anyhow::Result<Client> {
         token: Some(layout.token.clone()),
         deadline: Duration::from_secs(15),
     };
-    Ok(Client::over(tls::from_environment()?.into(), config)?)
+    let ca =
+        std::env::var_os("DRIGS_TLS_CA").filter(|it| !it.is_empty()).map(std::path::PathBuf::from);
+    let caller = Caller {
+        ca_file: ca.as_deref(),
+        token: Some(&layout.token),
+        addresses: &config.controllers,
+        ..Caller::default()
+    };
+    Ok(Client::over(caller.tls()?.into(), config)?)
 }
 
 /// Returns whether the test cluster has finished starting. Both of these must hold:

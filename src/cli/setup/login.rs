@@ -21,6 +21,7 @@ use drigs_client::api::{Api as _, Consistency};
 use drigs_client::rpc::{
     client::{Client, ClientConfig},
     connector::Connector,
+    encryption::Caller,
     join::{self, Audience, JoinString},
     proxy::Proxy,
     tls::Tls,
@@ -42,12 +43,14 @@ pub fn run(args: &LoginArgs, global: &GlobalArgs) -> Result<(), Failure> {
         .ok_or_else(|| Failure::usage("cannot locate the config file: set HOME or DRIGS_CONFIG"))?;
     let previous = Config::read(&path, false)?;
     let proxy = global.proxy.clone().or(previous.proxy).filter(|url| !url.is_empty());
-    let tls = join.tls().map_err(usage_error)?;
+    let tls = Caller { setting: global.tls, ..join.caller() }.tls().map_err(usage_error)?;
+    let is_plain = tls.is_none();
     let tunnel = Proxy::parse(proxy.as_deref().unwrap_or_default()).map_err(usage_error)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let addresses = runtime.block_on(verify(&join, Connector::new(tls.clone(), tunnel), global))?;
+    let connector = Connector::new(tls, tunnel);
+    let addresses = runtime.block_on(verify(&join, &connector, global))?;
 
-    let ca = tls.map(|tls| save_ca(&tls, &path)).transpose()?;
+    let ca = connector.tls().map(|tls| save_ca(tls, &path)).transpose()?;
     let settings = [
         ("token", Some(join.token)),
         ("tls_ca", ca.map(|file| file.display().to_string())),
@@ -58,6 +61,9 @@ pub fn run(args: &LoginArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let mut text = comments(&path) + &addresses.lines();
     for (key, value) in settings.iter().filter(|(_, value)| value.is_some()) {
         let _ = writeln!(text, "{key}: {}", json!(value));
+    }
+    if is_plain {
+        text.push_str("tls: false\n");
     }
     write_private(&path, &text, None).map_err(|error| Failure::cannot_write(&path, error))?;
     report(&addresses.controllers, &addresses.urls, &path);
@@ -82,7 +88,7 @@ fn read_join_string(args: &LoginArgs) -> Result<JoinString, Failure> {
 /// Checks that the cluster accepts the token, and returns the addresses to save.
 async fn verify(
     join: &JoinString,
-    connector: Connector,
+    connector: &Connector,
     global: &GlobalArgs,
 ) -> Result<Addresses, Failure> {
     let config = ClientConfig {
@@ -90,7 +96,7 @@ async fn verify(
         token: Some(join.token.clone()),
         deadline: global.deadline(),
     };
-    let client = Client::over(connector, config)?;
+    let client = Client::over(connector.clone(), config)?;
     if let Err(error) = client.rules(Consistency::Stale).await {
         let mut failure = Failure::from(error.clone());
         if error == drigs_client::rpc::auth::invalid_token() {
@@ -103,7 +109,7 @@ async fn verify(
     }
     let (controllers, urls) = (join.controllers.clone(), join.urls.clone());
     let mut addresses = Addresses { controllers, urls, ..Addresses::default() };
-    addresses.refresh(&client, !join.ca.is_empty()).await;
+    addresses.refresh(&client, connector.tls().is_some()).await;
     Ok(addresses)
 }
 

@@ -4,7 +4,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, Error, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
-use rustls::pki_types::{CertificateDer, DnsName};
+use rustls::pki_types::{CertificateDer, ServerName};
 
 use crate::rpc::tls::CONTROLLER;
 use drigs_core::model::{Millis, Timestamp};
@@ -42,7 +42,7 @@ pub fn issue(ca_key: &str, host: &str, now: Timestamp, lifetime: Millis) -> Resu
     issue_with_aliases(ca_key, host, &[], now, lifetime)
 }
 
-/// Like [`issue`], for a host with further names. Leaves out those that are no DNS names, because some clients would reject the
+/// Like [`issue`], for a host with further names. Leaves out those that are neither DNS names nor IP addresses, because some clients would reject the
 /// whole certificate.
 pub fn issue_with_aliases(
     ca_key: &str,
@@ -55,7 +55,7 @@ pub fn issue_with_aliases(
     let mut names =
         Vec::from([CONTROLLER, host, "localhost", "127.0.0.1", "::1"].map(str::to_owned));
     for alias in aliases.iter().map(|it| it.trim_end_matches('.').to_ascii_lowercase()) {
-        if DnsName::try_from(alias.as_str()).is_ok() && !names.contains(&alias) {
+        if ServerName::try_from(alias.as_str()).is_ok() && !names.contains(&alias) {
             names.push(alias);
         }
     }
@@ -74,7 +74,7 @@ fn new_key() -> Result<KeyPair, Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
 
-fn ca_params(now: Timestamp, lifetime: Millis) -> Result<CertificateParams, Error> {
+pub(super) fn ca_params(now: Timestamp, lifetime: Millis) -> Result<CertificateParams, Error> {
     let mut params = params(NAME, Vec::new(), now, lifetime)?;
     // A CA is never renewed, so it must also be valid if the clock was ahead.
     params.not_before = date_time_ymd(1970, 1, 2);

@@ -1,6 +1,10 @@
 //! Connects to other processes over plain TCP, TLS, an HTTP proxy or a simulated network.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
@@ -15,7 +19,12 @@ use tonic::{
 };
 use tower::{Service, ServiceExt as _, service_fn, util::BoxCloneSyncService};
 
-use crate::rpc::{dns, proxy::Proxy, tls::Tls};
+use crate::rpc::{
+    dns,
+    join::is_local,
+    proxy::Proxy,
+    tls::{Tls, is_not_offered},
+};
 
 /// Minimum connect timeout through a proxy, which has to resolve the controller's name and open a second connection.
 const PROXY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -64,7 +73,12 @@ impl Connector {
         }
     }
 
+    /// Returns the TLS configuration if the cluster uses TLS. A caller on loopback may know that only after its first connection.
     pub fn tls(&self) -> Option<&Tls> {
+        self.configured_tls().filter(|it| it.is_in_use())
+    }
+
+    fn configured_tls(&self) -> Option<&Tls> {
         match self {
             Connector::Encrypted(tls) => Some(tls),
             Connector::Proxied(_, tls) => tls.as_ref(),
@@ -118,6 +132,7 @@ impl Connector {
     /// Returns the connect timeout, given the timeout for plain TCP. TLS and proxies get longer for their handshakes.
     pub fn connect_timeout(&self, plain: Duration) -> Duration {
         match self {
+            Connector::Encrypted(tls) if !tls.is_in_use() => plain,
             Connector::Encrypted(_) | Connector::Proxied(..) => 5 * plain,
             Connector::Tcp | Connector::Simulated(_) => plain,
         }
@@ -166,15 +181,38 @@ impl Connector {
     async fn dial(self, uri: http::Uri, host: Option<String>) -> io::Result<Socket> {
         let host = host.as_deref().or(uri.host()).unwrap_or_default();
         let address = uri.authority().map_or("", |authority| authority.as_str());
-        let stream = if let Connector::Proxied(proxy, _) = &self {
-            proxy.connect(address).await?
-        } else {
-            dns::connect(address).await?
+        let stream = self.connect_tcp(address).await?;
+        let Some(tls) = self.configured_tls() else {
+            return Ok(TokioIo::new(Either::Left(stream)));
         };
-        Ok(TokioIo::new(match self.tls() {
-            Some(tls) => Either::Right(Box::new(tls.handshake(stream, host).await?)),
-            None => Either::Left(stream),
-        }))
+        let is_offered = tls.is_offered().filter(|_| is_local(address));
+        if is_offered.and_then(OnceLock::get) == Some(&false) {
+            return Ok(TokioIo::new(Either::Left(stream)));
+        }
+        match tls.handshake(stream, host).await {
+            Ok(stream) => {
+                if let Some(is_offered) = is_offered {
+                    is_offered.get_or_init(|| true);
+                }
+                Ok(TokioIo::new(Either::Right(Box::new(stream))))
+            }
+            Err(error)
+                if is_not_offered(&error)
+                    && is_offered.is_some_and(|it| !it.get_or_init(|| false)) =>
+            {
+                Ok(TokioIo::new(Either::Left(self.connect_tcp(address).await?)))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(super) async fn connect_tcp(&self, address: &str) -> io::Result<TcpStream> {
+        match self {
+            Connector::Proxied(proxy, _) => proxy.connect(address).await,
+            Connector::Tcp | Connector::Encrypted(_) | Connector::Simulated(_) => {
+                dns::connect(address).await
+            }
+        }
     }
 }
 

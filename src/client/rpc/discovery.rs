@@ -14,7 +14,6 @@ use crate::rpc::{
     connector::Connector,
     convert::{self, Wire},
     dialer::{Dialer, with_timeout},
-    dns,
     join::is_local,
     proto::{
         CallerIdentity, ListenAddresses, Nothing,
@@ -88,11 +87,7 @@ pub async fn port_problems(dialer: &Dialer, address: &str) -> Result<Vec<Problem
 /// # Errors
 /// The connection fails, or the server has no controller certificate.
 pub async fn connect_http(connector: &Connector, address: &str) -> io::Result<HttpStream> {
-    let stream = if let Connector::Proxied(proxy, _) = connector {
-        proxy.connect(address).await?
-    } else {
-        dns::connect(address).await?
-    };
+    let stream = connector.connect_tcp(address).await?;
     let Some(tls) = connector.tls() else { return Ok(Either::Left(stream)) };
     Ok(Either::Right(Box::new(tls.http_handshake(stream, without_port(address)).await?)))
 }

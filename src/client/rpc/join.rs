@@ -10,7 +10,7 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use serde::{Deserialize, Serialize};
 
 use crate::api::ApiError;
-use crate::rpc::{tls::Tls, transport};
+use crate::rpc::{encryption::Caller, transport};
 
 const PREFIX: &str = "drigs1_";
 const CHECKSUM_LEN: usize = 4;
@@ -88,7 +88,7 @@ impl JoinString {
     pub fn parse(text: &str, audience: Audience) -> anyhow::Result<JoinString> {
         let text: String = text.split_whitespace().collect();
         let (_, encoded) = text.split_once(PREFIX).with_context(|| {
-            format!("a join string starts with `{PREFIX}`: copy the whole line that `drigs token create` prints on stderr")
+            format!("a join string starts with `{PREFIX}`: copy the whole line that `drigs token create` prints")
         })?;
         let join = decode(encoded).context(
             "the join string is truncated or damaged: copy the whole line that `drigs token create` printed",
@@ -101,9 +101,25 @@ impl JoinString {
         Ok(join)
     }
 
-    /// Returns the TLS configuration that trusts only the cluster's CA, or `None` if the cluster does not use TLS.
-    pub fn tls(&self) -> anyhow::Result<Option<Tls>> {
-        (!self.ca.is_empty()).then(|| Tls::pinned(self.ca.clone())).transpose()
+    /// Returns the line to paste. A worker reads the string from standard input, so the line can also follow `sudo`.
+    pub fn command_line(&self) -> String {
+        let is_plain = self.ca.is_empty() && !self.controllers.iter().all(|it| is_local(it));
+        let (setting, string) = (if is_plain { " --tls off" } else { "" }, self.encode());
+        match self.audience {
+            Audience::Worker => format!("drigs-worker{setting} --join - <<<{string}"),
+            Audience::User | Audience::Machine => {
+                format!("{}{setting} {string}", self.audience.command())
+            }
+        }
+    }
+
+    pub fn caller(&self) -> Caller<'_> {
+        Caller {
+            fingerprints: &self.ca,
+            token: Some(&self.token),
+            addresses: &self.controllers,
+            ..Caller::default()
+        }
     }
 
     /// Returns a warning if all controller addresses in the join string are loopback addresses, which other machines cannot use.

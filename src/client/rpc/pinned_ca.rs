@@ -1,9 +1,10 @@
 //! Verifies controllers when only the fingerprint of the cluster's CA is known. Controllers send the CA certificate in the TLS
 //! handshake, so it is checked before the connection can carry a token.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use data_encoding::HEXLOWER;
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use rustls::{
@@ -16,10 +17,25 @@ use rustls::{
     pki_types::{CertificateDer, ServerName, UnixTime},
 };
 
-/// A certificate verifier that trusts the CAs with the given fingerprints. There are several while a CA is being replaced.
+use crate::rpc::derived_ca;
+use drigs_core::model::TokenName;
+
+/// The most CA certificates that a controller sends. A large CA bundle would exceed the size limit of a TLS handshake.
+pub(super) const MAX_CAS: usize = 4;
+
+/// The fingerprints of the trusted CAs. There are several while a CA is being replaced.
+#[derive(derive_more::Debug)]
+#[debug("Pins({fingerprints:?})")]
+pub(crate) struct Pins {
+    fingerprints: OnceLock<Vec<String>>,
+    /// The cluster secret, from which the fingerprint is derived when a server first offers TLS.
+    secret: Option<String>,
+}
+
+/// A certificate verifier that trusts only the pinned CAs.
 #[derive(Debug)]
 pub(super) struct PinnedCa {
-    fingerprints: Vec<String>,
+    pins: Pins,
     /// The CA certificates received so far that match a trusted fingerprint. A login saves them.
     received: Mutex<Vec<CertificateDer<'static>>>,
     provider: Arc<CryptoProvider>,
@@ -28,9 +44,17 @@ pub(super) struct PinnedCa {
 #[derive(Debug, thiserror::Error)]
 enum PinError {
     #[error(
-        "the server's CA does not match the fingerprint in the join string, so no token was sent; check the address, or ask for a new join string"
+        "the server's CA does not match the fingerprint in the join string or token, so no token was sent; check the address, or ask for a new join string"
     )]
     Mismatch,
+    #[error(
+        "the server's CA does not follow from this cluster secret, so the secret was not sent; check the address and --token-file or DRIGS_TOKEN, or pass --tls-ca if the cluster has its own certificates"
+    )]
+    OtherSecret,
+    #[error(
+        "this cluster requires TLS, and the token does not name its CA, so the token was not sent; ask an admin for a new one, or pass --tls-ca"
+    )]
+    Unknown,
     #[error("the server did not send its CA certificate; check the address")]
     NotSent,
 }
@@ -40,15 +64,64 @@ pub fn fingerprint(certificate: &CertificateDer<'_>) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(digest(&SHA256, certificate))
 }
 
+/// Appends the fingerprints of a cluster's CAs to a new token, each after a dash, so that its holder can verify the controllers.
+pub fn add_to_token(token: &str, fingerprints: &[String]) -> String {
+    let decoded = fingerprints.iter().filter_map(|it| BASE64_URL_SAFE_NO_PAD.decode(it).ok());
+    decoded.take(MAX_CAS).fold(token.to_owned(), |token, it| token + "-" + &HEXLOWER.encode(&it))
+}
+
+/// Returns the fingerprints that [`add_to_token`] has appended.
+pub fn in_token(token: &str) -> Vec<String> {
+    let tail = TokenName::of(token).and(token.rsplit_once('_')).map_or("", |(_, tail)| tail);
+    let decoded = tail.split('-').skip(1).filter_map(|it| HEXLOWER.decode(it.as_bytes()).ok());
+    decoded.map(|it| BASE64_URL_SAFE_NO_PAD.encode(it)).collect()
+}
+
+impl Pins {
+    pub(crate) fn given(fingerprints: Vec<String>) -> Pins {
+        Pins { fingerprints: fingerprints.into(), secret: None }
+    }
+
+    pub(super) fn none() -> Pins {
+        Pins::given(Vec::new())
+    }
+
+    pub(super) fn of_secret(secret: &str) -> Pins {
+        Pins { fingerprints: OnceLock::new(), secret: Some(secret.to_owned()) }
+    }
+
+    fn contains(&self, certificate: &CertificateDer<'_>) -> bool {
+        let known = self.fingerprints.get();
+        known.is_some_and(|it| it.contains(&fingerprint(certificate)))
+    }
+
+    fn derive(&self) -> Result<(), Error> {
+        if let (None, Some(secret)) = (self.fingerprints.get(), &self.secret) {
+            let derived = derived_ca::fingerprint(secret);
+            let derived = derived.map_err(|error| Error::General(format!("{error:#}")))?;
+            self.fingerprints.get_or_init(|| vec![derived]);
+        }
+        Ok(())
+    }
+
+    fn mismatch(&self) -> PinError {
+        match self.fingerprints.get() {
+            _ if self.secret.is_some() => PinError::OtherSecret,
+            Some(known) if !known.is_empty() => PinError::Mismatch,
+            Some(_) | None => PinError::Unknown,
+        }
+    }
+}
+
 impl PinnedCa {
-    pub(super) fn new(fingerprints: Vec<String>, provider: Arc<CryptoProvider>) -> PinnedCa {
-        PinnedCa { fingerprints, received: Mutex::default(), provider }
+    pub(super) fn new(pins: Pins, provider: Arc<CryptoProvider>) -> PinnedCa {
+        PinnedCa { pins, received: Mutex::default(), provider }
     }
 
     /// Saves the certificates in `chain` that match a trusted fingerprint, and returns all certificates saved so far.
     pub(super) fn learn(&self, chain: &[CertificateDer<'_>]) -> Vec<CertificateDer<'static>> {
         let mut received = self.received.lock();
-        for ca in chain.iter().filter(|it| self.fingerprints.contains(&fingerprint(it))) {
+        for ca in chain.iter().filter(|it| self.pins.contains(it)) {
             let ca = ca.clone().into_owned();
             if !received.contains(&ca) {
                 received.push(ca);
@@ -67,13 +140,14 @@ impl ServerCertVerifier for PinnedCa {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        self.pins.derive()?;
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(self.learn(chain));
         let builder =
             WebPkiServerVerifier::builder_with_provider(roots.into(), self.provider.clone());
         // Building fails only if there is no trusted CA.
         let verifier = builder.build().map_err(|_| {
-            let error = if chain.is_empty() { PinError::NotSent } else { PinError::Mismatch };
+            let error = if chain.is_empty() { PinError::NotSent } else { self.pins.mismatch() };
             Error::Other(OtherError(Arc::new(error)))
         })?;
         verifier.verify_server_cert(certificate, chain, name, ocsp, now)

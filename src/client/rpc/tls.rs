@@ -5,11 +5,11 @@ use std::{
     fmt, fs,
     io::{self, Cursor},
     path::{Path, PathBuf},
-    sync::{Arc, LazyLock},
+    sync::{Arc, LazyLock, OnceLock},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, anyhow};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Args;
 use parking_lot::Mutex;
@@ -26,7 +26,15 @@ use tokio::{net::TcpStream, time::sleep};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tracing::{info, warn};
 
-use crate::rpc::{fixed_name::FixedName, known_cluster::KnownCluster, pinned_ca::PinnedCa};
+use crate::rpc::{
+    authority::{self, Issued},
+    derived_ca,
+    encryption::TlsSetting,
+    fixed_name::FixedName,
+    known_cluster::KnownCluster,
+    pinned_ca::{MAX_CAS, PinnedCa, Pins, fingerprint},
+};
+use drigs_core::model::Timestamp;
 
 /// The fixed DNS name in every controller certificate. Clients verify this name instead of the address that they dialled, so any
 /// address, port or tunnel that passes TLS through works. That is safe because only the cluster's CA issues the name.
@@ -45,7 +53,9 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// The TLS flags of a controller.
 #[derive(Args, Clone, Debug, Default)]
 pub struct TlsArgs {
-    /// Controller certificate; enables TLS. `drigs cluster certificates` creates the certificate, key and CA files
+    #[command(flatten)]
+    pub setting: TlsSetting,
+    /// Controller certificate, in place of the one that follows from the cluster secret. `drigs cluster certificates` creates the certificate, key and CA files
     #[arg(long, env = "DRIGS_TLS_CERT", value_name = "FILE", requires = "tls_key")]
     pub tls_cert: Option<PathBuf>,
     /// Private key for --tls-cert
@@ -58,13 +68,27 @@ pub struct TlsArgs {
 
 /// The TLS configuration of a client or controller. Changed files are reloaded, so renewing a certificate needs no restart.
 #[derive(Clone)]
-pub struct Tls(Source, Option<Arc<KnownCluster>>);
+pub struct Tls {
+    source: Source,
+    known_cluster: Option<Arc<KnownCluster>>,
+    /// Set for a caller that has only loopback addresses, and no CA. The first controller to answer tells whether it uses TLS.
+    is_offered: Option<Arc<OnceLock<bool>>>,
+}
 
 #[derive(Clone)]
 enum Source {
     Files(Arc<Files>),
     /// The TLS configuration of a client that has no CA file, and trusts the CA by its certificate's fingerprint.
     Pinned(Arc<PinnedCa>, Configs),
+    Derived(Arc<Derived>),
+}
+
+/// The certificate of a controller without certificate files. It exists only in memory.
+struct Derived {
+    ca: Issued,
+    host: String,
+    aliases: Vec<String>,
+    issued: Mutex<(Timestamp, Configs)>,
 }
 
 struct Files {
@@ -98,14 +122,47 @@ impl TlsArgs {
 }
 
 impl Tls {
+    fn new(source: Source) -> Tls {
+        Tls { source, known_cluster: None, is_offered: None }
+    }
+
+    /// Lets the caller use plain text on loopback, if the first controller that answers does. Such a controller listens only there.
+    pub(super) fn optional_on_loopback(self) -> Tls {
+        Tls { is_offered: Some(Arc::default()), ..self }
+    }
+
+    pub(super) fn is_offered(&self) -> Option<&OnceLock<bool>> {
+        self.is_offered.as_deref()
+    }
+
+    /// Whether the cluster is known to use TLS.
+    pub(super) fn is_in_use(&self) -> bool {
+        self.is_offered().is_none_or(|it| it.get() == Some(&true))
+    }
+
+    /// Whether this is a controller whose CA follows from the cluster secret.
+    pub fn is_derived(&self) -> bool {
+        matches!(self.source, Source::Derived(_))
+    }
+
+    /// Returns the configuration of the controller on `host`, with the [CA of the cluster secret](derived_ca).
+    ///
+    /// # Errors
+    /// The secret is too short, or the host name is invalid.
+    pub fn derived(secret: &str, host: String, aliases: Vec<String>) -> anyhow::Result<Tls> {
+        let (ca, now) = (derived_ca::derive(secret)?, crate::wall_clock());
+        let issued = Mutex::new((now, Configs::issue(&ca, &host, &aliases, now)?));
+        Ok(Tls::new(Source::Derived(Arc::new(Derived { ca, host, aliases, issued }))))
+    }
+
     /// Also tells the clusters apart that share this CA.
     #[must_use]
     pub fn with_known_cluster(self, known: KnownCluster) -> Tls {
-        Tls(self.0, Some(Arc::new(known)))
+        Tls { known_cluster: Some(Arc::new(known)), ..self }
     }
 
     pub fn known_cluster(&self) -> Option<&Arc<KnownCluster>> {
-        self.1.as_ref()
+        self.known_cluster.as_ref()
     }
 
     /// Returns the configuration for a client that verifies controllers with `ca`.
@@ -128,31 +185,38 @@ impl Tls {
         let versions = file_versions(&ca, identity.as_ref());
         let configs = Configs::read(&ca, identity.as_ref())?;
         let files = Files { ca, identity, loaded: Mutex::new((versions, configs)) };
-        Ok(Tls(Source::Files(Arc::new(files)), None))
+        Ok(Tls::new(Source::Files(Arc::new(files))))
     }
 
     /// Returns the configuration for a client that trusts only the CAs with the given fingerprints.
-    pub(crate) fn pinned(fingerprints: Vec<String>) -> anyhow::Result<Tls> {
-        let verifier = Arc::new(PinnedCa::new(fingerprints, PROVIDER.clone()));
+    pub(crate) fn pinned(pins: Pins) -> anyhow::Result<Tls> {
+        let verifier = Arc::new(PinnedCa::new(pins, PROVIDER.clone()));
         let client = client_builder(verifier.clone())?.with_no_client_auth();
         let client = Arc::new(client_with_alpn(client, b"h2"));
-        Ok(Tls(Source::Pinned(verifier, Configs { client, server: None }), None))
+        Ok(Tls::new(Source::Pinned(verifier, Configs { client, server: None })))
     }
 
     /// Returns the trusted CA certificates. A client that was given only the CA's fingerprint has none until its first connection.
     pub fn ca_certificates(&self) -> anyhow::Result<Vec<CertificateDer<'static>>> {
-        match &self.0 {
+        match &self.source {
             Source::Files(files) => certificates(&files.ca),
             Source::Pinned(verifier, _) => Ok(verifier.learn(&[])),
+            Source::Derived(derived) => Ok(vec![parse_certificate(&derived.ca)?]),
         }
+    }
+
+    /// Returns the fingerprints of the [trusted CA certificates](Self::ca_certificates).
+    pub fn fingerprints(&self) -> anyhow::Result<Vec<String>> {
+        Ok(self.ca_certificates()?.iter().map(fingerprint).collect())
     }
 
     /// Returns the TLS configuration, reloading the certificate files if they changed. Invalid files may be half written, so the
     /// previous configuration stays in use until they are valid.
     fn configs(&self) -> Configs {
-        let Files { ca, identity, loaded: read } = match &self.0 {
+        let Files { ca, identity, loaded: read } = match &self.source {
             Source::Files(files) => &**files,
             Source::Pinned(_, configs) => return configs.clone(),
+            Source::Derived(derived) => return derived.configs(crate::wall_clock()),
         };
         let now = file_versions(ca, identity.as_ref());
         let mut loaded = read.lock();
@@ -218,7 +282,7 @@ impl Tls {
     /// # Errors
     /// A certificate file is unreadable or invalid.
     pub(super) fn certificate_warning(&self, now: Duration) -> anyhow::Result<Option<String>> {
-        let Source::Files(files) = &self.0 else { return Ok(None) };
+        let Source::Files(files) = &self.source else { return Ok(None) };
         let Files { ca, identity, .. } = &**files;
         let Some((file, _)) = identity else { return Ok(None) };
         let roots = Arc::new(authorities(ca)?);
@@ -286,6 +350,7 @@ impl Tls {
                     time,
                     not_after,
                 })) => clock_error("expired", *not_after, *time, ", or else renew the certificate"),
+                Some(rustls::Error::InvalidMessage(_)) => io::Error::other(NotOffered),
                 // Remove the prefix "other error" that rustls puts before a fingerprint mismatch.
                 Some(rustls::Error::Other(cause)) => io::Error::other(cause.to_string()),
                 _ => error,
@@ -319,28 +384,16 @@ fn clock_error(fault: &str, limit: UnixTime, now: UnixTime, other_remedy: &str) 
     )))
 }
 
-/// Reads the client configuration from `DRIGS_TLS_CA`, for programs without a `--tls-ca` flag.
-///
-/// # Errors
-/// As [`Tls::for_client`].
-pub fn from_environment() -> anyhow::Result<Option<Tls>> {
-    let ca = std::env::var_os("DRIGS_TLS_CA").filter(|file| !file.is_empty());
-    ca.map(|file| Tls::for_client(file.into())).transpose()
+/// Whether a handshake failed because the server answered in another protocol.
+pub(super) fn is_not_offered(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|it| it.is::<NotOffered>())
 }
 
-/// Converts `https://host:7070` to `host:7070`. Other addresses are returned unchanged.
-///
-/// # Errors
-/// The address starts with `https://`, and no CA certificate is configured.
-pub fn address(text: &str, encrypted: bool) -> anyhow::Result<String> {
-    match text.strip_prefix("https://") {
-        Some(address) if encrypted => Ok(address.trim_end_matches('/').to_owned()),
-        Some(_) => {
-            bail!("{text} requires --tls-ca with the cluster's CA certificate")
-        }
-        None => Ok(text.to_owned()),
-    }
-}
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the server does not use TLS, so no token was sent; check the address. If the cluster runs without TLS, pass --tls off or set DRIGS_TLS=off, and give no CA"
+)]
+struct NotOffered;
 
 /// Whether a peer's certificate chain identifies it as a controller. The chain must already have been verified against the CA.
 pub(super) fn is_controller_chain(chain: Option<&[CertificateDer<'_>]>) -> bool {
@@ -350,22 +403,61 @@ pub(super) fn is_controller_chain(chain: Option<&[CertificateDer<'_>]>) -> bool 
     identity.is_some_and(|identity| verify_server_name(&identity, &CONTROLLER_NAME).is_ok())
 }
 
+impl Derived {
+    /// Issues a new certificate once a third of the lifetime has passed, or the clock was set back.
+    fn configs(&self, now: Timestamp) -> Configs {
+        let mut issued = self.issued.lock();
+        if now < issued.0 || now.since(issued.0).0 >= authority::MAX_LIFETIME.0 / 3 {
+            match Configs::issue(&self.ca, &self.host, &self.aliases, now) {
+                Ok(configs) => *issued = (now, configs),
+                Err(error) => warn!(error = format!("{error:#}"), "cannot renew the certificate"),
+            }
+        }
+        issued.1.clone()
+    }
+}
+
 impl Configs {
     fn read(ca: &Path, identity: Option<&(PathBuf, PathBuf)>) -> anyhow::Result<Configs> {
         let roots = Arc::new(authorities(ca)?);
-        let verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), PROVIDER.clone());
-        let client = client_builder(verifier.build()?)?;
         let Some((cert, key)) = identity else {
-            let client = client_with_alpn(client.with_no_client_auth(), b"h2");
+            let client = client_with_alpn(client_of(roots)?.with_no_client_auth(), b"h2");
             return Ok(Configs { client: Arc::new(client), server: None });
         };
-        let mismatch =
-            || format!("certificate {} does not match key {}", cert.display(), key.display());
         let chain = certificates(cert)?;
         let secret = PrivateKeyDer::from_pem_file(key)
             .map_err(|error| anyhow!("cannot read a key in {}: {error}", key.display()))?;
-        let client = client.with_client_auth_cert(chain.clone(), secret.clone_key());
-        let client = client_with_alpn(client.with_context(mismatch)?, b"h2");
+        Configs::of_controller(roots, certificates(ca)?, chain, secret).with_context(|| {
+            format!("certificate {} does not match key {}", cert.display(), key.display())
+        })
+    }
+
+    fn issue(
+        ca: &Issued,
+        host: &str,
+        aliases: &[String],
+        now: Timestamp,
+    ) -> anyhow::Result<Configs> {
+        let own =
+            authority::issue_with_aliases(&ca.key, host, aliases, now, authority::MAX_LIFETIME)?;
+        let (ca, mut roots) = (parse_certificate(ca)?, RootCertStore::empty());
+        roots.add(ca.clone())?;
+        let secret = PrivateKeyDer::from_pem_slice(own.key.as_bytes())?;
+        Configs::of_controller(roots.into(), vec![ca], vec![parse_certificate(&own)?], secret)
+    }
+
+    fn of_controller(
+        roots: Arc<RootCertStore>,
+        cas: Vec<CertificateDer<'static>>,
+        chain: Vec<CertificateDer<'static>>,
+        secret: PrivateKeyDer<'static>,
+    ) -> anyhow::Result<Configs> {
+        let client =
+            client_of(roots.clone())?.with_client_auth_cert(chain.clone(), secret.clone_key());
+        let client = client_with_alpn(client?, b"h2");
+        // The gRPC port also sends the CAs, for callers that know only their fingerprints.
+        let added = cas.into_iter().filter(|ca| !chain.contains(ca)).take(MAX_CAS);
+        let with_cas = chain.iter().cloned().chain(added).collect();
         let verifier = WebPkiClientVerifier::builder_with_provider(roots, PROVIDER.clone())
             .allow_unauthenticated()
             .build()?;
@@ -375,7 +467,7 @@ impl Configs {
         };
         let grpc = server()?
             .with_client_cert_verifier(verifier)
-            .with_single_cert(chain_with_ca(&chain, ca)?, secret.clone_key())?;
+            .with_single_cert(with_cas, secret.clone_key())?;
         let http = server()?.with_no_client_auth().with_single_cert(chain, secret)?;
         let servers = (
             Arc::new(server_with_alpn(grpc, b"h2")),
@@ -385,15 +477,14 @@ impl Configs {
     }
 }
 
-/// Appends the CA certificates to a controller's chain, for clients that know only their fingerprints.
-fn chain_with_ca(
-    chain: &[CertificateDer<'static>],
-    ca: &Path,
-) -> anyhow::Result<Vec<CertificateDer<'static>>> {
-    // A large CA bundle would exceed the size limit of a TLS handshake.
-    const MAX_CAS: usize = 4;
-    let added = certificates(ca)?.into_iter().filter(|ca| !chain.contains(ca)).take(MAX_CAS);
-    Ok(chain.iter().cloned().chain(added).collect())
+fn parse_certificate(issued: &Issued) -> anyhow::Result<CertificateDer<'static>> {
+    Ok(CertificateDer::from_pem_slice(issued.certificate.as_bytes())?)
+}
+
+fn client_of(
+    roots: Arc<RootCertStore>,
+) -> anyhow::Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
+    client_builder(WebPkiServerVerifier::builder_with_provider(roots, PROVIDER.clone()).build()?)
 }
 
 /// Starts the configuration of a client that checks the server's certificate with `verifier`, for the name [`CONTROLLER`].
@@ -449,9 +540,26 @@ fn file_versions(ca: &Path, identity: Option<&(PathBuf, PathBuf)>) -> Vec<FileVe
 impl fmt::Debug for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut tls = f.debug_struct("Tls");
-        if let Source::Files(files) = &self.0 {
+        if let Source::Files(files) = &self.source {
             tls.field("ca", &files.ca);
         }
         tls.finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use drigs_core::model::Millis;
+
+    #[test]
+    fn a_derived_certificate_is_renewed_in_time_and_after_a_clock_jump() {
+        let tls = Tls::derived("correct horse battery staple", "a".into(), Vec::new()).unwrap();
+        let Source::Derived(derived) = &tls.source else { panic!("{tls:?}") };
+        let start = derived.issued.lock().0;
+        let at = |days: u64| derived.configs(start + Millis::from_hours(days * 24)).client;
+        let (first, kept, renewed, set_back) = (at(0), at(270), at(280), at(1));
+        assert!(Arc::ptr_eq(&first, &kept));
+        assert!(!Arc::ptr_eq(&kept, &renewed) && !Arc::ptr_eq(&renewed, &set_back));
     }
 }

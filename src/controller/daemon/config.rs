@@ -7,6 +7,7 @@ use clap::Args;
 
 use crate::{
     blobs::{StorageArgs, StorageConfig},
+    daemon::tls,
     gateway::address::GatewayArgs,
     workers::lease::Lease,
 };
@@ -211,6 +212,7 @@ impl ControllerArgs {
             self.id,
             self.peers.as_deref().unwrap_or_default()
         );
+        let tls = tls::choose(&self, token.as_deref(), &peers)?;
         // The workers of an ordinary user run every job as that user, so other users must not submit jobs.
         let role = if rustix::process::geteuid().is_root() { Role::User } else { Role::Viewer };
         Ok(Config {
@@ -221,7 +223,7 @@ impl ControllerArgs {
             http: self.http,
             token,
             local_user_role: (!self.insecure).then_some(role),
-            tls: self.tls.read()?,
+            tls,
             calls_per_second: self.calls_per_second,
             lease: Lease { length: self.lease },
             heartbeat: self.heartbeat,

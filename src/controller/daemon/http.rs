@@ -108,8 +108,7 @@ impl Listener for HttpListener {
     async fn accept(&mut self) -> (Connection, Peer) {
         let (stream, _) = Listener::accept(&mut self.listener).await;
         let peer = Peer::accepted(&stream, self.look_up_uids);
-        let (stream, timeout) =
-            (MaybeTlsStream::strict(stream, self.tls.as_ref().and_then(Tls::http)), self.timeout);
+        let (stream, timeout) = (MaybeTlsStream::http(stream, self.tls.as_ref()), self.timeout);
         (Connection { stream, timeout, received: 0, idle_timer: Box::pin(sleep(timeout)) }, peer)
     }
 

@@ -7,3 +7,4 @@ pub(crate) mod optional_ports;
 pub(crate) mod port;
 pub(crate) mod services;
 pub(crate) mod snapshots;
+mod tls;

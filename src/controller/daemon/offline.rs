@@ -17,6 +17,7 @@ use drigs_client::api::{
         SurvivorView,
     },
 };
+use drigs_client::rpc::encryption;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Tools;
@@ -48,7 +49,10 @@ impl Offline for Tools {
     }
 
     fn restore(&self, request: RestoreRequest) -> Result<RestoredView, ApiError> {
-        offline::restore(&request).map_err(conflict)
+        let restored = offline::restore(&request).map_err(conflict)?;
+        // A restored cluster is a new one, so it gets the default.
+        encryption::record(&request.data_dir, false).map_err(|error| conflict(error.into()))?;
+        Ok(restored)
     }
 
     fn survey(&self, data_dir: &Path) -> Result<SurvivorView, ApiError> {

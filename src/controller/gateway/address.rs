@@ -32,6 +32,19 @@ enum Listen {
 }
 
 impl GatewayArgs {
+    /// Returns the address of `--gateway`, if it names one.
+    pub(crate) fn address(&self) -> Option<SocketAddr> {
+        match self.gateway {
+            Listen::At(address) => Some(address),
+            Listen::Auto | Listen::Off => None,
+        }
+    }
+
+    /// Returns the host of `--gateway-url`.
+    pub(crate) fn public_host(&self) -> Option<String> {
+        Some(self.gateway_url.as_ref()?.parse::<Uri>().ok()?.host()?.to_owned())
+    }
+
     /// Opens the gateway's port, unless the gateway is disabled, and returns its address and its listener. `peers` are the gRPC
     /// addresses of all controllers. The listener of a configured port comes once that port is available. If the default port is
     /// unavailable, the kernel chooses another.

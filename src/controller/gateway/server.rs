@@ -48,7 +48,7 @@ pub async fn serve(
                 // Small writes, such as a model's tokens, must go out at once. A broken socket fails at the first read.
                 let _ = stream.set_nodelay(true);
                 let proxy = Arc::new(Proxy::new(auth.clone(), Peer::accepted(&stream, look_up_uids)));
-                let stream = MaybeTlsStream::strict(stream, tls.as_ref().and_then(Tls::http));
+                let stream = MaybeTlsStream::http(stream, tls.as_ref());
                 connections.spawn(supervise(stream, proxy));
             }
             Some(_) = connections.join_next() => {}

@@ -8,7 +8,11 @@ use tokio::task::JoinSet;
 use tracing::info;
 
 use super::{address::default_url, auth::Authenticator, server, sessions::Sessions};
-use crate::daemon::{config::Config, optional_ports::OptionalPorts, services::ControllerServices};
+use crate::daemon::{
+    config::{Config, is_loopback},
+    optional_ports::OptionalPorts,
+    services::ControllerServices,
+};
 use crate::rest::GatewaySignIn;
 
 /// A running gateway. Dropping it closes its port and all of its connections.
@@ -43,7 +47,8 @@ impl Gateway {
             return Ok(Gateway { sign_in: None, _tasks: tasks });
         };
 
-        let has_tls = config.tls.as_ref().is_some_and(|tls| tls.http().is_some());
+        let has_tls =
+            config.tls.as_ref().is_some_and(|tls| !(tls.is_derived() && is_loopback(bound)));
         let configured_url = config.gateway.gateway_url.clone();
         let url = configured_url
             .clone()

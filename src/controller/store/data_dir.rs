@@ -130,6 +130,11 @@ impl DataDir {
         Ok(read_identity(&path.join(IDENTITY))?.map(|identity| identity.node_id))
     }
 
+    /// Whether the directory at `path` belongs to a cluster. Changes nothing.
+    pub fn has_joined(path: &Path) -> Result<bool, Error> {
+        Ok(read_identity(&path.join(IDENTITY))?.is_some_and(|it| it.cluster_id.is_some()))
+    }
+
     /// Opens the directory for inspection. Unlike [`DataDir::open`], also accepts a copied directory or that of a removed
     /// controller.
     pub fn open_to_read(path: &Path, node_id: u64) -> Result<Self, Error> {

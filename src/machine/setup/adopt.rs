@@ -26,7 +26,7 @@ use crate::{
 use drigs_client::api::Api as _;
 use drigs_client::rpc::{
     authority::{self, Issued},
-    secret,
+    derived_ca, encryption, secret,
     tls::Tls,
 };
 use drigs_core::model::{Collect as _, text};
@@ -89,19 +89,28 @@ impl Installation {
     }
 
     /// Returns the cluster secret and the CA.
-    pub fn credentials(&self, ca_key: Option<&Path>) -> anyhow::Result<(String, Issued)> {
+    pub fn credentials(
+        &self,
+        layout: &Layout,
+        ca_key: Option<&Path>,
+    ) -> anyhow::Result<(String, Issued)> {
         let (_, env) = self
             .controller
             .as_ref()
             .context("this machine has no controller; run `drigs init --adopt` on one that has")?;
-        let ca = env.get("DRIGS_TLS_CA").context(
-            "the cluster does not use TLS; turn that on first, with certificates from `drigs cluster certificates`",
-        )?;
         let secret = match env.get("DRIGS_TOKEN_FILE") {
             Some(file) => secret::read_file(Path::new(file))?,
             None => env.get("DRIGS_TOKEN").cloned().context(
                 "the cluster has no secret; give all controllers one in DRIGS_TOKEN_FILE first",
             )?,
+        };
+        let Some(ca) = env.get("DRIGS_TLS_CA") else {
+            ensure!(
+                !encryption::is_plain(&layout.controller()),
+                "the cluster does not use TLS; first stop all its daemons, and start them with DRIGS_TLS=on"
+            );
+            let ca = derived_ca::derive(&secret)?;
+            return Ok((secret, ca));
         };
         let path = ca_key
             .context("add --ca-key with the file ca.key from `drigs cluster certificates`")?;

@@ -24,7 +24,7 @@ pub async fn cluster(layout: &Layout, args: &InitArgs) -> anyhow::Result<Setting
         bail!("this machine cannot run a controller, because {reason}; start with another one");
     }
     let (secret, ca) = match &old {
-        Some(old) => old.credentials(args.ca_key.as_deref())?,
+        Some(old) => old.credentials(layout, args.ca_key.as_deref())?,
         None => {
             settings.endpoint = Some(options::endpoint(&args.machine, &[])?);
             settings.needs_policies = true;

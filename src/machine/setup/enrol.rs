@@ -38,8 +38,8 @@ pub async fn machine(
 ) -> anyhow::Result<Settings> {
     let JoinLine { join, permit } =
         line.with_context(|| format!("this machine needs a join line; {INVITE}"))?;
-    let tls =
-        join.tls()?.context("this line is for a cluster without TLS; use `drigs-worker --join`")?;
+    let tls = if join.ca.is_empty() { None } else { join.caller().tls()? };
+    let tls = tls.context("this line is for a cluster without TLS; use `drigs-worker --join`")?;
     let old = Installation::read(layout, &args.machine)?;
     let mut settings = Installation::settings(old.as_ref(), layout, &args.machine)?;
     let needs_controller =

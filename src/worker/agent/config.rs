@@ -11,7 +11,10 @@ use std::{
 use anyhow::{Context as _, anyhow, ensure};
 use clap::{ArgAction, Args, Subcommand, builder::BoolishValueParser};
 
-use super::connection::credential;
+use super::connection::{
+    credential::{self, Credential},
+    identity::Identity,
+};
 use super::driver::gpu_env::GpuIds;
 use super::gpu::{Inventory, guard};
 use crate::data::attempt_dir::{Hooks, Retention};
@@ -19,10 +22,10 @@ use crate::system::{account::RunAs, clock, machine};
 use drigs_client::rpc::{
     account::current_user,
     connector::Connector,
+    encryption::{self, Caller, TlsSetting},
     join::{self, Audience, JoinString},
     proxy::Proxy,
     secret::Secret,
-    tls::{self, Tls},
 };
 use drigs_client::telemetry::LogFormat;
 use drigs_core::model::{
@@ -57,7 +60,9 @@ pub struct WorkerArgs {
     pub address: Option<IpAddr>,
     #[command(flatten)]
     pub secret: Secret,
-    /// CA certificate that verifies the controllers; enables TLS
+    #[command(flatten)]
+    pub tls: TlsSetting,
+    /// CA certificate that verifies the controllers [default: the CA of the join string, token or secret]
     #[arg(long, env = "DRIGS_TLS_CA", value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
     /// HTTP proxy for connections to the controllers, such as `http://USER:PASSWORD@HOST:3128`
@@ -193,6 +198,7 @@ pub struct Config {
     pub address: Option<IpAddr>,
     pub token: Option<String>,
     pub ways: Connector,
+    pub uses_plain_text: bool,
     pub cpus: MilliCpus,
     pub memory: Bytes,
     /// The part of `memory` that jobs do not get under [protection](drigs_core::model::Settings::protection). Zero with `--memory`.
@@ -238,9 +244,21 @@ fn gpu_name(text: &str) -> Result<String, &'static str> {
 impl WorkerArgs {
     /// Validates the flags. An error names the flag and its accepted values.
     pub fn check(self) -> anyhow::Result<Config> {
-        let (controllers, token, tls) = self.connection()?;
+        let (addresses, token, fingerprints) = self.connection()?;
         JoinString::reject_as_token(token.as_deref())?;
-        let encrypted = tls.is_some();
+        let credential = token.clone().or_else(|| Credential::saved(&self.data_dir).ok().flatten());
+        let caller = Caller {
+            setting: self.tls.is_on,
+            ca_file: self.tls_ca.as_deref(),
+            fingerprints: &fingerprints,
+            token: credential.as_deref(),
+            addresses: &addresses,
+        };
+        let has_joined = Identity::read(&self.data_dir).is_ok_and(|it| it.cluster_id.is_some());
+        if has_joined && caller.is_encrypted_by_default() {
+            encryption::ensure_not_plain(&self.data_dir)?;
+        }
+        let (tls, join) = (caller.tls()?, caller.hosts());
         let proxy = Proxy::parse(self.proxy.as_deref().unwrap_or_default())?;
         let name = self.name.clone().unwrap_or_else(machine::host_name);
         check_name("--name", &name)?;
@@ -274,6 +292,7 @@ impl WorkerArgs {
         Ok(Config {
             tenancy: self.tenancy(token.as_deref())?,
             token,
+            uses_plain_text: tls.is_none(),
             ways: Connector::new(tls, proxy),
             name: WorkerName::new(name),
             address: self.address,
@@ -315,7 +334,10 @@ impl WorkerArgs {
                     .context("--hook-timeout")?,
             },
             data_dir: self.data_dir,
-            join: parse_join(controllers.as_deref(), encrypted)?,
+            join: {
+                ensure_controllers(&join)?;
+                join
+            },
         })
     }
 
@@ -336,26 +358,29 @@ impl WorkerArgs {
         })
     }
 
-    /// Returns the controller addresses, token and TLS configuration with which the worker connects.
+    /// Returns the controller addresses, token and CA fingerprints with which the worker connects.
     ///
     /// If `--join` is a join string from `drigs token create`, all three come from that string. `DRIGS_TOKEN` is then ignored,
     /// because it may hold a user's token. `--tls-ca` still takes precedence over the string's CA fingerprint, so that the CA can
     /// be replaced.
-    fn connection(&self) -> anyhow::Result<(Option<String>, Option<String>, Option<Tls>)> {
-        let tls = self.tls_ca.clone().map(Tls::for_client).transpose()?;
+    fn connection(&self) -> anyhow::Result<(Vec<String>, Option<String>, Vec<String>)> {
         let given = match self.join.as_deref() {
             Some("-") => Some(read_stdin().context("--join: cannot read standard input")?),
             _ => self.join.clone(),
         };
         let Some(text) = given.as_deref().filter(|text| JoinString::resembles(text)) else {
-            return Ok((given, self.secret.read()?, tls));
+            let names = given
+                .iter()
+                .flat_map(|it| it.split(','))
+                .map(str::trim)
+                .filter(|it| !it.is_empty());
+            return Ok((names.map(String::from).collect(), self.secret.read()?, Vec::new()));
         };
         let join = JoinString::parse(text, Audience::Worker).context("--join")?;
         if let Some(warning) = join.loopback_warning() {
             tracing::warn!("{warning}");
         }
-        let tls = tls.or(join.tls()?);
-        Ok((Some(join.controllers.join(",")), Some(join.token), tls))
+        Ok((join.controllers, Some(join.token), join.ca))
     }
 }
 
@@ -387,16 +412,13 @@ fn parse_lifetime(text: &str) -> anyhow::Result<Timestamp> {
     Ok(clock::wall_clock() + length)
 }
 
-fn parse_join(text: Option<&str>, encrypted: bool) -> anyhow::Result<Vec<String>> {
-    let text = text.context(
+fn ensure_controllers(addresses: &[String]) -> anyhow::Result<()> {
+    ensure!(
+        !addresses.is_empty(),
         "no controllers to join: pass --join HOST:PORT,HOST:PORT or set DRIGS_JOIN \
          (`drigs workers` lists workers, `drigs worker drain|resume|delete NAME` manages one)",
-    )?;
-    let names = text.split(',').map(str::trim).filter(|it| !it.is_empty());
-    let names = names.map(|name| tls::address(name, encrypted));
-    let names: Vec<String> = names.collect::<anyhow::Result<_>>()?;
-    ensure!(!names.is_empty(), "--join is empty; expected HOST:PORT,HOST:PORT");
-    Ok(names)
+    );
+    Ok(())
 }
 
 fn parse_label(text: &str) -> anyhow::Result<(String, String)> {

@@ -105,6 +105,8 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
         sweep::ensure_idle(root.clone(), &found).await?;
     }
     let identity = Identity::load(&root, &boot_id)?;
+    drigs_client::rpc::encryption::record(&root, config.uses_plain_text)
+        .with_context(|| format!("cannot write to {}", root.display()))?;
     let (token, connector) = (config.token.clone(), config.ways.clone());
     let credential = Credential::load(&root, identity.uuid, token, connector)?;
     let dialer = credential.dialer(config.join.clone())?;

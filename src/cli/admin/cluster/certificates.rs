@@ -1,4 +1,4 @@
-//! `drigs cluster certificates`: creates the cluster's certificate authority (CA) and the controllers' TLS certificates.
+//! `drigs cluster certificates`, which creates a certificate authority (CA) and the controllers' certificates, and `drigs cluster ca`.
 
 use std::{
     fs, io,
@@ -8,7 +8,7 @@ use std::{
 use clap::Args;
 use serde_json::json;
 
-use crate::{Failure, Session};
+use crate::{Failure, Session, context::connect::usage_error};
 use drigs_client::rpc::authority;
 use drigs_core::model::{Millis, Timestamp};
 
@@ -53,6 +53,17 @@ pub fn init(args: &InitArgs, session: &mut Session<'_>) -> Result<(), Failure> {
         };
         hosts.iter().map(line).collect()
     })
+}
+
+/// Prints the CA certificate with which this client has verified a controller.
+pub async fn show_ca(session: &mut Session<'_>) -> Result<(), Failure> {
+    session.api.rules(drigs_client::api::Consistency::Stale).await?;
+    let tls = session.connection()?.connector().tls();
+    let tls = tls.ok_or_else(|| {
+        Failure::failed("this cluster does not use TLS, so use http:// and no CA")
+    })?;
+    let pem = tls.ca_pem().map_err(usage_error)?;
+    session.screen.show(&json!({ "ca": pem }), |_| pem.clone())
 }
 
 /// Returns the key of the CA in `dir`, which is created if there is none.

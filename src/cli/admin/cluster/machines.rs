@@ -5,13 +5,12 @@ use futures::future::join_all;
 use serde_json::json;
 
 use crate::admin::install_line::{self, Action, Invitation};
-use crate::{Cell, Failure, Screen, Session, Table, Watch, context::connect::usage_error};
+use crate::{Cell, Failure, Screen, Session, Table, Watch};
 use drigs_client::api::machines::{ClusterChoice, MachineView};
 use drigs_client::rpc::{
     join::{Audience, JoinString},
     join_line::JoinLine,
     machines::MachineClient,
-    pinned_ca::fingerprint,
 };
 use drigs_client::spec;
 use drigs_core::model::{Bytes, Grant, Millis, TokenChange, TokenHash, TokenName};
@@ -72,8 +71,7 @@ pub async fn invite(args: InviteArgs, session: &mut Session<'_>) -> Result<(), F
     let (grant, lifetime) = (Grant::Join { uses, owner: None }, Some(expires));
     let create = TokenChange::Create { name: name.clone(), hash, grant, lifetime };
     session.api.change_tokens(create).await?;
-    let ca = session.connection()?.connector().tls().map(|tls| tls.ca_certificates());
-    let ca = ca.transpose().map_err(usage_error)?.iter().flatten().map(fingerprint).collect();
+    let ca = session.connection()?.fingerprints()?;
     let join = JoinString {
         audience: Audience::Worker,
         controllers: controllers.clone(),

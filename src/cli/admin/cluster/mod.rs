@@ -62,6 +62,8 @@ pub enum Action {
     Upgrade(upgrade::UpgradeArgs),
     /// Move the dashboard and the HTTP API to another port, for example to leave 8000 to vLLM
     HttpPort(http_port::HttpPortArgs),
+    /// Print the cluster's CA certificate, for curl, browsers and Python
+    Ca,
     /// Create or renew the controllers' TLS certificates
     #[command(name = "certificates", after_help = INIT_EXAMPLES)]
     Init(InitArgs),
@@ -144,6 +146,7 @@ pub async fn run(action: Action, session: &mut Session<'_>) -> Result<(), Failur
         Action::SetAside(action) => return set_aside::run(action, session).await,
         Action::Upgrade(args) => return upgrade::run(args, session).await,
         Action::HttpPort(args) => return http_port::run(args, session).await,
+        Action::Ca => return certificates::show_ca(session).await,
         Action::Init(args) => return certificates::init(&args, session),
         Action::Status(watch) => return status(watch, session).await,
         Action::Add { id, address, wait } => {

@@ -19,7 +19,7 @@ use tokio::{
 };
 use tokio_rustls::{Accept, TlsAcceptor};
 
-use crate::rpc::tls;
+use crate::rpc::tls::{self, Tls};
 
 /// Whether a connection is plaintext, encrypted, or encrypted and authenticated with a controller's certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,9 +90,12 @@ impl MaybeTlsStream {
         MaybeTlsStream { state, strict: false, trust }
     }
 
-    /// Like [`Self::new`], but closes plaintext connections if `config` is set.
-    pub fn strict(stream: TcpStream, config: Option<Arc<ServerConfig>>) -> MaybeTlsStream {
-        MaybeTlsStream { strict: true, ..MaybeTlsStream::new(stream, config) }
+    /// Wraps a connection to an HTTP port. With TLS, a plaintext connection is closed. A controller with the default certificate
+    /// accepts one from its own machine, so that local tools and reverse proxies need no CA.
+    pub fn http(stream: TcpStream, tls: Option<&Tls>) -> MaybeTlsStream {
+        let is_local = stream.peer_addr().is_ok_and(|it| it.ip().to_canonical().is_loopback());
+        let strict = !(is_local && tls.is_some_and(Tls::is_derived));
+        MaybeTlsStream { strict, ..MaybeTlsStream::new(stream, tls.and_then(Tls::http)) }
     }
 
     /// Returns a handle for checking later whether the client used TLS and presented a controller certificate. If TLS is

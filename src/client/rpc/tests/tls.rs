@@ -17,7 +17,8 @@ use crate::rpc::samples;
 use crate::rpc::{
     client::{Client, ClientConfig},
     connector::Connector,
-    pinned_ca::fingerprint,
+    encryption::Caller,
+    pinned_ca::{Pins, add_to_token, fingerprint, in_token},
     server::{Services, maybe_tls::MaybeTlsStream, serve},
     tls::{CONTROLLER, Tls},
 };
@@ -72,8 +73,7 @@ async fn peer_routes_require_a_controller_certificate() {
     let (open, serving) = start(services(Arc::new(Fake::default())), load(dir, "own")).await;
     assert_eq!(call(&open, Some(client())).await, Ok(()));
     assert_eq!(call(&open, Some(load(dir, "own"))).await, Ok(()));
-    let plain =
-        "this cluster requires TLS: set --tls-ca or DRIGS_TLS_CA to the cluster's CA certificate";
+    let plain = "this cluster requires TLS: use the cluster secret, or a new token or join string, without --tls off; or pass --tls-ca with the cluster's CA certificate";
     let required = ApiError::new(ErrorKind::Denied, plain);
     assert_eq!(
         call(&open, None).await,
@@ -102,7 +102,7 @@ async fn the_dialled_name_is_sent_and_the_fixed_name_verified() {
     write_certs(dir.path());
     let ca = CertificateDer::from_pem_file(dir.path().join("ca.pem")).unwrap();
     let with_file = || Tls::for_client(dir.path().join("ca.pem")).unwrap();
-    let pinned = || Tls::pinned(vec![fingerprint(&ca)]).unwrap();
+    let pinned = || Tls::pinned(Pins::given(vec![fingerprint(&ca)])).unwrap();
     for (certificate, host, sent) in [
         ("own", "a.example", Some("a.example")),
         ("own", "10.0.0.1", Some(CONTROLLER)),
@@ -142,7 +142,7 @@ async fn the_https_port_rejects_plaintext() {
     let listener = any_port().await;
     let mut caller = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (stream, _) = listener.accept().await.unwrap();
-    let mut wire = MaybeTlsStream::strict(stream, load(dir.path(), "own").http());
+    let mut wire = MaybeTlsStream::http(stream, Some(&load(dir.path(), "own")));
     caller.write_all(b"GET /v1/jobs HTTP/1.1\r\n\r\n").await.unwrap();
     let read = wire.read_u8().await.unwrap_err();
     assert_eq!(read.kind(), std::io::ErrorKind::InvalidData);
@@ -234,4 +234,55 @@ async fn only_a_certificate_outside_its_dates_names_the_clock() {
         check(Timestamp(year.0), true, "certificate expired at 1972-01-01"),
         check(now, false, "invalid peer certificate"),
     );
+}
+
+#[test]
+fn a_token_carries_the_fingerprints_and_keeps_its_name() {
+    use drigs_core::model::TokenName;
+
+    let name = TokenName::from("ann_at-home");
+    let fingerprints = [1, 2].map(|it| fingerprint(&CertificateDer::from(vec![it])));
+    let token = add_to_token(&name.token([7; 32]), &fingerprints);
+    assert_eq!(
+        (TokenName::of(&token), in_token(&token)),
+        (Some(name.clone()), fingerprints.into())
+    );
+    for other in [&*name.token([7; 32]), "a secret_with-0a-parts"] {
+        assert_eq!(in_token(other), [""; 0]);
+    }
+}
+
+#[tokio::test]
+async fn a_caller_on_loopback_follows_the_first_answer_and_never_goes_back_to_plain_text() {
+    const SECRET: &str = "correct horse battery staple";
+    let services = || services(Arc::new(Fake::default()));
+    let derived = Tls::derived(SECRET, "a".into(), Vec::new()).unwrap();
+    let (encrypted, _serving) = start(services(), derived.clone()).await;
+    let listener = any_port().await;
+    let plain = listener.local_addr().unwrap().to_string();
+    let _plain =
+        tokio::spawn(serve(listener, services(), None, std::future::pending(), Duration::ZERO));
+    let connector = |secret| {
+        let addresses = [plain.clone(), encrypted.clone()];
+        let caller = Caller { token: Some(secret), addresses: &addresses, ..Caller::default() };
+        Connector::from(caller.tls().unwrap())
+    };
+
+    let caller = connector(SECRET);
+    assert_eq!(call(&plain, caller.clone()).await, Ok(()));
+    assert!(caller.tls().is_none());
+
+    let caller = connector(SECRET);
+    assert_eq!(call(&encrypted, caller.clone()).await, Ok(()));
+    assert_eq!(caller.tls().unwrap().ca_pem().unwrap(), derived.ca_pem().unwrap());
+    let (back, wrong) = tokio::join!(
+        call(&plain, caller),
+        call(&encrypted, connector("another secret of this length"))
+    );
+    for (result, cause) in
+        [(back, "does not use TLS"), (wrong, "does not follow from this cluster secret")]
+    {
+        let message = result.unwrap_err().message;
+        assert!(message.contains(cause), "{message}");
+    }
 }

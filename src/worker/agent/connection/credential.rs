@@ -11,6 +11,7 @@ use drigs_client::rpc::{
     connector::Connector,
     dialer::Dialer,
     hub_client::{HubClient, Session},
+    pinned_ca::{add_to_token, in_token},
 };
 use drigs_core::model::TokenName;
 
@@ -38,16 +39,14 @@ impl Credential {
         let has_join_token =
             configured.as_deref().is_some_and(|configured| TokenName::of(configured).is_some());
         let path = dir.join(FILE);
-        let own = match fs::read_to_string(&path) {
-            Ok(text) => Some(text.trim().to_owned()).filter(|text| !text.is_empty()),
-            Err(error) if error.kind() == ErrorKind::NotFound => None,
-            Err(error) => {
-                return Err(error).with_context(|| format!("cannot read {}", path.display()));
-            }
-        };
-        let own = match own {
+        let own = match Credential::saved(dir)? {
             None if has_join_token => {
-                let own = TokenName::of_worker(worker).token(rand::random());
+                // The worker can then restart without the join token.
+                let fingerprints = configured.as_deref().map(in_token).unwrap_or_default();
+                let own = add_to_token(
+                    &TokenName::of_worker(worker).token(rand::random()),
+                    &fingerprints,
+                );
                 write(&path, &own).with_context(|| format!("cannot write {}", path.display()))?;
                 Some(own)
             }
@@ -55,6 +54,16 @@ impl Credential {
             own => own.filter(|_| has_join_token || configured.is_none()),
         };
         Ok(Credential { worker, configured, own, connector })
+    }
+
+    /// Returns the worker's own token in `dir`, if it has one.
+    pub fn saved(dir: &Path) -> anyhow::Result<Option<String>> {
+        let path = dir.join(FILE);
+        match fs::read_to_string(&path) {
+            Ok(text) => Ok(Some(text.trim().to_owned()).filter(|text| !text.is_empty())),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error).with_context(|| format!("cannot read {}", path.display())),
+        }
     }
 
     /// Returns a client that opens authenticated connections to the controllers at the addresses in `seeds`. It is for traffic that

@@ -17,7 +17,7 @@ use crate::data::settings::steps::{
 use crate::launcher::standby;
 use crate::system::env::env_var;
 use drigs_client::api::step::NODE_DEFAULTS;
-use drigs_client::rpc::{connector::Connector, tls::Tls};
+use drigs_client::rpc::{connector::Connector, join::is_local, tls::Tls};
 use drigs_core::model::{
     Assignment, Collect as _, StdioFiles, Steps,
     path_pattern::PathValues,
@@ -97,6 +97,8 @@ impl StepPreparer {
             (steps::CONTROLLERS, controllers.join(",")),
         ];
         let ca = dir.ca.as_ref().map(|_| (steps::TLS_CA, path_text(&visible_dir.join(steps::CA))));
+        let is_plain = ca.is_none() && !controllers.iter().all(|it| is_local(it));
+        let ca = ca.or(is_plain.then(|| (steps::TLS, String::from("off"))));
         let gpus = spec.exclusive_gpu_request().map(|it| ("DRIGS_REQUESTED_GPUS", it.to_string()));
         let mut env = variables.into_iter().chain(ca).chain(gpus).map(env_var).into_map();
         // The job starts its own processes, so it gets no ranks and no rendezvous address.

@@ -24,10 +24,11 @@ use crate::system::account::Account;
 /// The variable that holds the job's access token.
 pub const TOKEN: &str = "DRIGS_TOKEN";
 pub const CONTROLLERS: &str = "DRIGS_CONTROLLERS";
+pub const TLS: &str = "DRIGS_TLS";
 pub const TLS_CA: &str = "DRIGS_TLS_CA";
 pub const PROXY: &str = "DRIGS_PROXY";
 /// The variables with which a job connects to its cluster.
-pub const CONNECTION: [&str; 4] = [TOKEN, CONTROLLERS, TLS_CA, PROXY];
+pub const CONNECTION: [&str; 5] = [TOKEN, CONTROLLERS, TLS, TLS_CA, PROXY];
 
 /// The subdirectory of a [`RuntimeDir`] that belongs to the job's user.
 pub const TMP: &str = "tmp";
