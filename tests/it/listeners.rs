@@ -128,13 +128,13 @@ fn with_a_secret_every_caller_needs_a_token() {
         ("root", &bearer("wrong"), Rights::None),
         ("nobody", &bearer("s3cret"), Rights::Admin),
     ];
-    check_all_bindings("--token s3cret", &callers);
+    check_all_bindings("--tls off --token s3cret", &callers);
 }
 
 #[test]
 fn insecure_admits_every_caller_unless_there_is_a_secret() {
     check_all_bindings("--insecure", &[("nobody", "", Rights::Admin)]);
-    check_all_bindings("--insecure --token s3cret", &[("root", "", Rights::None)]);
+    check_all_bindings("--insecure --tls off --token s3cret", &[("root", "", Rights::None)]);
 }
 
 #[test]

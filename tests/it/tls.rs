@@ -49,7 +49,7 @@ fn an_encrypted_cluster_works_and_outlives_its_leader() {
         (output.status.code(), text(&output))
     };
     let (code, message) = ask(None);
-    assert!(code == Some(5) && message.contains("set --tls-ca"), "{code:?} {message}");
+    assert!(code == Some(4) && message.contains("pass --tls-ca"), "{code:?} {message}");
     let others = certificates(&dir.path().join("theirs"));
     let (code, message) = ask(Some(&others[2].1));
     assert!(code == Some(4) && message.contains("certificate"), "{code:?} {message}");

@@ -23,11 +23,13 @@ class InstallLine(MachinesTest):
     def test_machines_without_drigs_join_and_log_in(self):
         a, b, laptop = self.network.add("a"), self.network.add("b", kind=BareMachine), self.network.add("laptop", kind=BareMachine)
         # The line depends on neither the HTTP port nor the shell's proxy.
-        secret = a.init("--port=7171", "--http-port=8123")
+        a.init("--port=7171", "--http-port=8123")
         laptop.env |= dict.fromkeys(["http_proxy", "ALL_PROXY"], "http://127.0.0.1:9")
-        line = printed_line(a.log.read_text())
+        shown = a.on_terminal("init", root=True)
+        line, secret = printed_line(shown), shown.split()[-1]
+        self.assertNotIn("drigs1_", a.log.read_text() + a.drigs("cluster", "invite").stderr + a.drigs("user", "create", "bob").stderr)
         self.assertIn(hashlib.sha256(DRIGS.read_bytes()).hexdigest(), line)
-        self.assertTrue(a.log.read_text().endswith(f"\nsudo drigs join {secret}\n"))
+        self.assertTrue(shown.endswith(f"\nsudo drigs join {secret}\n"))
 
         with b.log.open("w") as log:
             shell = b.spawn(*b.as_user(), "sh", stdin=subprocess.PIPE, stdout=log, stderr=log)
@@ -42,7 +44,7 @@ class InstallLine(MachinesTest):
 
         created = b.drigs("user", "create", "ann")
         self.assertRegex(created.stdout, r"\Adrigs login drigs1_\S+\n\Z")
-        self.assertRegex(laptop.paste(printed_line(created.stderr), "fish").stderr, r"(?s)add \S+/.local/bin to your PATH.*logged in")
+        self.assertRegex(laptop.paste(printed_line(b.on_terminal("user", "create", "ann")), "fish").stderr, r"(?s)add \S+/.local/bin to your PATH.*logged in")
         self.assertEqual(laptop.installed(), [OWN])
         self.assertEqual(laptop.run(OWN, "run", "--chdir=/", "--", "id", "-un").stdout, "drigs-ann\n")
         self.assertEqual(a.drigs("cluster", "invite", "-o", "csv").stdout.splitlines()[0], "name,line")

@@ -113,8 +113,9 @@ class SetUpALab(MachinesTest):
                 if command.endswith("…"):
                     (command,) = re.findall(f"^{command[:-1]}.*", printed, re.M)
                 if command.startswith("sudo "):
-                    until = r"drigs join drigs1_.*\n" if "init" in line else r" is ready: .*\n"
-                    printed += machines[name].start(*command.split()[2:], until=until)
+                    printed += machines[name].start(*command.split()[2:], until=r" is ready: .*\n")
+                    if "init" in line:
+                        printed += machines[name].on_terminal("init", root=True)
                 else:
                     printed += machines[name].run("sh", "-c", command).stdout
             self.assertIn(expected, printed[start:], commands)

@@ -136,7 +136,11 @@ class Worker(Daemon):
 
 
 class Cluster(Client):
-    """Use in a `with` statement. Client commands run in `cwd`, as an admin unless they are given a `token`."""
+    """Use in a `with` statement. Client commands run in `cwd`, as an admin unless they are given a `token`.
+
+    `tls` is False for plain text, so that tests can speak HTTP without a CA, and True for certificate files. With "default", no
+    daemon or client gets a TLS setting, and `Controller.url` does not work.
+    """
 
     def __init__(
         self,
@@ -176,8 +180,9 @@ class Cluster(Client):
         self.secret = secrets.token_hex(16)
         path = f"{DRIGS.parent}:/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin"
         self.base_env = {"PATH": path, "LANG": "C.UTF-8", "DOCKER_HOST": f"unix://{self.dir}/no-docker.sock"}
+        self.base_env |= {} if tls else {"DRIGS_TLS": "off"}
         self.env = {**self.base_env, "HOME": str(self.cwd), "DRIGS_TOKEN": self.secret}
-        if tls:
+        if tls is True:
             self.drigs("cluster", "certificates", "--dir", self.dir / "tls", "--hosts", ",".join(f"10.77.0.{n}" for n in range(1, 10)))
             self.ca = self.dir / "tls/ca.pem"
             self.env["DRIGS_TLS_CA"] = str(self.ca)

@@ -16,11 +16,7 @@ class Joining(ClusterTest):
     options = {"tls": True, "workers": 0}
 
     def join_string(self, *args):
-        done = self.cluster.drigs("token", "create", *args)
-        self.assertRegex(done.stdout, r"\Adrigs_\S+\n\Z")
-        command, string = done.stderr.splitlines()[-1].rsplit(" ", 1)
-        self.assertEqual(command, "drigs-worker --join" if "worker" in args else "drigs login")
-        return string
+        return self.cluster.json("token", "create", *args)["join"]
 
     def setUp(self):
         self.home = self.cluster.cwd / self.id().rpartition(".")[2]
@@ -56,7 +52,7 @@ class Joining(ClusterTest):
         env = {"DRIGS_JOIN": string, "DRIGS_LOG": "drigs=debug"}
         from_env, from_stdin = (self.cluster.add_worker(join="-", env=env, start=False) for _ in range(2))
         del from_env.args[1:3]
-        (from_stdin.dir / "line").write_text(f"drigs-worker --join {string}\r\n")
+        (from_stdin.dir / "line").write_text(f"drigs-worker --join - <<<{string}\r\n")
         prefix = from_stdin.prefix
         from_stdin.prefix = [*prefix, "sh", "-c", 'exec "$@" <"$0"', from_stdin.dir / "line"]
         for worker in (from_env, from_stdin):
@@ -93,9 +89,9 @@ class Joining(ClusterTest):
         self.cluster.drigs("token", "delete", "revoked")
         wait_for("replication", lambda: "revoked" not in self.cluster.drigs("--stale", "token", "list").stdout)
         self.assertIn("ask an admin", self.new_user("login", user, code=5))
-        note = self.cluster.drigs("token", "create", "--user", "bob", "--address", "127.0.0.1:9").stderr
-        self.assertRegex(note, "loopback.*--address")
-        self.assertRegex(self.new_user("--deadline", "1s", "login", note.split()[-1], code=4), "loopback.*--address")
+        local = ["--user", "bob", "--address", "127.0.0.1:9"]
+        self.assertRegex(self.cluster.drigs("token", "create", *local).stderr, "loopback.*--address")
+        self.assertRegex(self.new_user("--deadline", "1s", "login", self.join_string(*local), code=4), "loopback.*--address")
         self.assertFalse(self.config.exists())
 
     def test_a_server_of_another_cluster_gets_no_token(self):
@@ -141,13 +137,13 @@ class Proxy(unittest.TestCase):
         with Cluster(workers=0, tls=True, controller_env={"DRIGS_PROXY": self.URL, "HTTPS_PROXY": self.URL}) as cluster:
             proxy = self.start_proxy(cluster)
             names = "public-1:7070,public-2:7070,public-3:7070"
-            line = cluster.drigs("token", "create", "--role", "worker", "--address", names).stderr
-            worker = cluster.add_worker(join=line.split()[-1], env={"DRIGS_PROXY": self.URL}, start=False)
+            line = cluster.json("token", "create", "--role", "worker", "--address", names)["join"]
+            worker = cluster.add_worker(join=line, env={"DRIGS_PROXY": self.URL}, start=False)
             worker.shell("ip route del default; ip route add 10.77.0.9 via 10.77.1.1")
             worker.start()
             cluster.wait_for_worker(worker)
-            line = cluster.drigs("token", "create", "--user", "ann", "--address", names).stderr
-            cluster.drigs("login", "--proxy", self.URL, line.split()[-1])
+            line = cluster.json("token", "create", "--user", "ann", "--address", names)["join"]
+            cluster.drigs("login", "--proxy", self.URL, line)
             del cluster.env["DRIGS_CONTROLLERS"], cluster.env["DRIGS_TLS_CA"]
 
             data = os.urandom(5 << 20)

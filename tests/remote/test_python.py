@@ -232,9 +232,8 @@ class Python(ClusterTest):
         self.assertRaises(drigs.NotFound, self.client.wait_for_service, "none")
 
     def test_the_client_uses_the_saved_login(self):
-        printed = self.cluster.drigs("token", "create", "--user", "dave", "--role", "user").stderr
-        env = {"HOME": os.getcwd()}
-        login = next(word for word in printed.split() if word.startswith("drigs1_"))
+        login = self.cluster.json("token", "create", "--user", "dave", "--role", "user")["join"]
+        env = {**self.cluster.base_env, "HOME": os.getcwd()}
         subprocess.run([DRIGS, "login", login], env=env, capture_output=True, check=True, timeout=TIMEOUT)
         with mock.patch.dict(os.environ, env, clear=True):
             client = drigs.Client()

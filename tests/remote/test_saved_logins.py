@@ -220,7 +220,7 @@ class Access(ClusterTest):
         page = Browser()
         self.addCleanup(page.close)
         line = self.cluster.drigs("user", "create", "bob").stdout.strip()
-        worker = self.cluster.drigs("token", "create", "--role", "worker").stderr.splitlines()[-1]
+        worker = "drigs-worker --join - <<<" + self.cluster.json("token", "create", "--role", "worker")["join"]
         page.call("Page.navigate", url=self.cluster.controllers[0].url)
         for text, expected in [(line[:-9], "truncated"), (worker, "joins a machine"), (f"{line[:70]} {line[70:]}", "No waiting jobs")]:
             page.wait("document.activeElement?.type === 'password'")

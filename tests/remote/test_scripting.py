@@ -26,7 +26,7 @@ CASES = """
 artifacts DONE: ok; cancel 999999: NOT_FOUND; cancel --name no-such: ok; cancel DONE: CONFLICT; cp DONE:out copy: ok; cp DONE:out -: data
 cp DONE:no-such -: NOT_FOUND; cluster add 9 no-port: INVALID; cluster backup backup.drigs: ok; cluster inspect-backup backup.drigs: ok
 cluster certificates --dir tls --hosts a: ok; cluster choose no-such: NOT_FOUND; cluster invite: NOT_FOUND; cluster machines: NOT_FOUND
-cluster set-aside list: NOT_FOUND; cluster set-aside delete a b: NOT_FOUND; cluster http-port 8100: NOT_FOUND
+cluster ca: FAILED; cluster set-aside list: NOT_FOUND; cluster set-aside delete a b: NOT_FOUND; cluster http-port 8100: NOT_FOUND
 cluster move 9 no-port: INVALID; cluster recover --data-dir no-such: CONFLICT; cluster remove 9: CONFLICT; cluster replace 9 x: INVALID
 cluster reset-time: INVALID; cluster restore --data-dir new --id 1 --peers 1=127.0.0.1:1 no-such: CONFLICT; cluster status: ok
 cluster transfer-leader --to 9: INVALID; cluster upgrade no-such: INVALID; completions bash: data; dashboard --port x: INVALID

@@ -156,7 +156,7 @@ class BehindProxy(unittest.TestCase):
                     return probe.connect_ex(("10.77.0.9", 3128)) == 0
 
             wait_for("the proxy", is_listening)
-            join = cluster.drigs("token", "create", "--role", "worker").stderr.split()[-1]
+            join = cluster.json("token", "create", "--role", "worker")["join"]
             worker = cluster.add_worker(join=join, env={"DRIGS_PROXY": "http://ann:pass-word@10.77.0.9:3128"})
             worker.shell("ip route del default; ip route add 10.77.0.9 via 10.77.1.1")
             output = cluster.batch("-J", "proxied", script='squeue -h -o %j; echo "$DRIGS_PROXY"')

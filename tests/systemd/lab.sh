@@ -17,7 +17,7 @@ init_starts_the_units_and_logs_in() {
     for name in olga laptop; do useradd --create-home --shell /bin/bash $name; done
     echo 'olga ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/olga
     as olga sudo drigs init "${flags[@]}" >init.out
-    grep 'drigs join drigs1_' init.out
+    [ ! -s init.out ]
     units_are active
     [ "$(stat -c %U /var/lib/drigs/controller/log.db)" = drigs-controller ]
     [ "$(as olga drigs run -- id -un)" = olga ]
@@ -84,10 +84,10 @@ last_machine_leaves() {
 }
 
 machine_joins_another_cluster() {
-    systemd-run --unit first -p "StandardOutput=file:$PWD/first.out" -E HOME=/root \
+    systemd-run --unit first -E HOME=/root \
         drigs init --foreground --dir /srv/first --name first --address 127.0.0.1 --port 7170 --http-port 8100 --gateway-port 61100
-    wait_until grep drigs1_ first.out
-    as olga sudo drigs join "$(printed_line first.out)" "${flags[@]}"
+    wait_until as root drigs cluster invite >invite.out
+    as olga sudo drigs join "$(printed_line invite.out)" "${flags[@]}"
     wait_until units_are active
     as root drigs user create ann >user.out
     as laptop drigs login "$(printed_line user.out)"

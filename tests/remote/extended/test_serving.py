@@ -89,7 +89,7 @@ class Serving(unittest.TestCase):
 
     def add_notebook(self):
         """Starts worker.sh on a new isolated machine, with a join string as its only credential."""
-        join = re.search(r"drigs1_\S+", self.cluster.drigs("token", "create", "--role", "worker", "--user", "ann").stderr)[0]
+        join = self.cluster.json("token", "create", "--role", "worker", "--user", "ann")["join"]
         worker = self.cluster.add_worker(join=join, start=False)
         env = {"JOIN": join, "HOME": worker.dir, "NAME": worker.name, "GPUS": "none", "LIFETIME": "11h"}
         env = {**worker.env, **{f"DRIGS_{name}": value for name, value in env.items()}}

@@ -47,7 +47,7 @@ int main(int count, char **args) {
 
 
 def hide_line(args):
-    """Returns `args` with `-` for the join line, as `--foreground` requires, and the text for standard input."""
+    """Returns `args` with `-` for the join line, and the text for standard input."""
     args = [str(it) for it in args]
     return ["-" if it.startswith("drigs1_") else it for it in args], "".join(it for it in args if it.startswith("drigs1_"))
 
@@ -110,8 +110,8 @@ class Machine(Client):
 
     def init(self, *args, **options):
         """Creates a cluster, and returns its join line."""
-        pattern = r"sudo drigs join (\S+)\n"
-        return re.search(pattern, self.start("init", *args, until=pattern, **options))[1]
+        self.start("init", *args, until="drigs cluster invite|sudo drigs join ", **options)
+        return self.invite()
 
     def invite(self, *args):
         return self.json("cluster", "invite", *args)["line"]
@@ -146,6 +146,10 @@ class Machine(Client):
         """Runs `sudo drigs ARGS` on a terminal, on which `text` is typed. Returns what the terminal shows."""
         script = ["script", "-qec", shlex.join(["drigs", *args]), "/dev/null"]
         return self.run(*script, root=True, check=False, input=text).stdout
+
+    def on_terminal(self, *args, root=False):
+        """Runs `drigs ARGS`, and returns what a person sees."""
+        return self.run("script", "-qec", shlex.join(["drigs", *args]), "/dev/null", root=root).stdout.replace("\r\n", "\n")
 
     def release(self, name, statements="", level=None):
         """Returns the path of a new program. It is /run/bin/drigs without a limit on the feature level, or with `level`, and runs the C
