@@ -17,7 +17,7 @@ class Upgrade(MachinesTest):
         self.assertIn("personal, and takes only the jobs of its owner", ann.drigs("explain", job).stdout)
 
         # The previous release stored no choice.
-        path = next(it for it in a.disk.glob("lib/home/pat/.local/state/drigs/*/*.json") if "DRIGS_OWNER" in it.read_text() and "worker_env" in it.read_text())
+        (path,) = a.disk.glob("lib/home/pat/.local/state/drigs/**/machine.json")
         settings = json.loads(path.read_text())
         del settings["worker_env"]["DRIGS_OWNER"]
         path.write_text(json.dumps(settings))

@@ -108,8 +108,9 @@ class PersonalWorkers(ClusterTest):
             worker = add_worker(self.cluster, root=True, start=False, user=options.pop("user", None))
             env = {"JOIN": self.cluster.env["DRIGS_CONTROLLERS"], "HOME": worker.dir, "NAME": worker.name, "GPUS": "none", "LIFETIME": "1h"}
             env = {**worker.env, **{f"DRIGS_{name}": value for name, value in {**env, **options}.items()}}
+            command = [*worker.prefix, "sh", ROOT / "deploy/notebook/worker.sh"]
             with worker.log.open("w") as log:
-                worker.process = subprocess.Popen([*worker.prefix, "sh", ROOT / "deploy/notebook/worker.sh"], env=env, stdout=log, stderr=log)
+                worker.process = subprocess.Popen(command, env=env, stdout=log, stderr=log)
             self.cluster.wait_for_worker(worker)
             return worker
 
