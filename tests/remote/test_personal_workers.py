@@ -119,6 +119,19 @@ class PersonalWorkers(ClusterTest):
         self.assert_runs(notebook(RUN_AS="agent"), "bob")
 
 
+class Server(unittest.TestCase):
+    def test_one_persons_server_needs_no_flag(self):
+        with Cluster(controllers=0, workers=0) as cluster:
+            os.chown(cluster.cwd, NOBODY, NOBODY)
+            drigs = [*AS_NOBODY, "env", "-u", "DRIGS_TOKEN", DRIGS]
+            server = cluster.spawn(*drigs, "server", "--gpus", "none", stderr=subprocess.DEVNULL)
+            cluster.callback(server.wait, TIMEOUT)
+            cluster.callback(server.terminate)
+            wait_for("the server", lambda: "READY" in cluster.run(*drigs, "workers", check=False).stdout)
+            self.assertEqual(cluster.run(*drigs, "run", "--", "id", "-un").stdout, "nobody\n")
+            self.assertIn("every worker is personal", cluster.run(*drigs, "submit", "-u", "bob", "--", "true").stderr)
+
+
 class Upgrade(unittest.TestCase):
     def test_a_worker_keeps_its_jobs_and_becomes_personal_when_the_level_rises(self):
         limit = {"DRIGS_MAX_FEATURE_LEVEL": str(previous_release.LEVEL)}
