@@ -108,6 +108,7 @@ async fn run(
     let mut services = (!is_guest).then(|| Services::new(&layout, args.foreground)).transpose()?;
     // After a power cut, the other machines may take any time to return.
     let resumes = args.foreground && !is_guest && known.is_some() && known == changed;
+    changed.iter().filter(|_| !resumes && !purpose.rebuilds).try_for_each(tenancy::check_choice)?;
     let address = |it: &Option<Settings>| Some(it.as_ref()?.endpoint.as_ref()?.address());
     if let Some(own) = address(&changed).filter(|own| Some(own) != address(&known).as_ref()) {
         let State { mut members, .. } = load(&layout.state())?;
@@ -120,10 +121,8 @@ async fn run(
     }
     let work = async {
         let mut settings = prepare(&layout, changed).await?;
-        match known {
-            None => tenancy::set_default(&mut settings),
-            Some(_) if resumes => {}
-            Some(_) => tenancy::check_choice(&settings)?,
+        if known.is_none() {
+            tenancy::set_default(&mut settings);
         }
         network::store(&layout, &args.worker_env, &settings)?;
         if !args.no_tools {

@@ -268,10 +268,17 @@ impl Agent {
             Tenancy::Unclaimed => warn!(
                 "this worker is personal, but has no owner, so it takes no jobs; restart it with --owner NAME (DRIGS_OWNER)"
             ),
-            Tenancy::Shared if self.config.tenancy != Tenancy::Shared => warn!(
+            Tenancy::Shared if self.config.tenancy == Tenancy::Shared => {}
+            // Older controllers ignore the tenancy. Only a worker that may already run their jobs stays.
+            Tenancy::Shared if self.membership.identity().cluster_id.is_none() => {
+                let reason = String::from(
+                    "they are too old to keep other users' jobs off a personal worker; upgrade them, or take everyone's jobs with --run-as agent",
+                );
+                return Ok(SessionEnd::Refused { reason, retry: false });
+            }
+            Tenancy::Shared => warn!(
                 "this personal worker gets everyone's jobs until the upgrade of the controllers is complete"
             ),
-            Tenancy::Shared => {}
         }
         // Accept no assignments until the cluster id is on disk. A failed write is retried in the next session.
         let is_new_cluster = self.membership.join(&welcome.cluster_id)?;
