@@ -109,7 +109,7 @@ class Grants(ProjectTest):
         # These jobs get the files without uploading them.
         self.new_directory()
         self.write({"own": "key"})
-        resumed = cluster.json("rerun", job, "--resume", "--files", ".")["job_id"]
+        resumed = cluster.json("rerun", job, "--resume", "--prefer-upload", "--files", ".")["job_id"]
         self.assertEqual(self.files_for_bob(resumed), ".coverage out/model")
         self.assertRegex(self.files_for_bob(resumed, "--checkpoint"), r"^(\S*(\.coverage|model) ?)+$")
         taking = ["--files", ".", "--artifacts", ".", "--input", f"{job}=in", *sh("cp in/out/model made")]

@@ -16,7 +16,6 @@ class PresentRights(GatewayTest):
     @classmethod
     def setUpClass(cls):
         super().setUpClass()
-        cls.cluster.drigs("settings", "set", "--private-jobs", "true")
         cls.token, cls.api = cls.cluster.token("ann"), f"{cls.cluster.controllers[0].url}/v1"
 
     def set_role(self, name, role):
@@ -31,7 +30,8 @@ class PresentRights(GatewayTest):
 
     def start(self, token):
         """Starts a job that prints what `say` gives it."""
-        job = self.cluster.submit("--", "sh", "-c", "echo up; touch /var/tmp/$DRIGS_JOB_ID; tail -f /var/tmp/$DRIGS_JOB_ID", token=token)
+        script = "touch /var/tmp/$DRIGS_JOB_ID; echo up; tail -f /var/tmp/$DRIGS_JOB_ID"
+        job = self.cluster.submit("--chdir", "/", "--", "sh", "-c", script, token=token)
         self.addCleanup(self.cluster.drigs, "cancel", job)
         self.cluster.wait_for_output(job, "up")
         return job

@@ -96,7 +96,8 @@ class PrivateValues(ProjectTest):
         script = stored[3]
         own = dict(self.fetch([script], self.ann))
         for source in f"-o json cp --checkpoint {script}: -", f"/v1/jobs/{script}/artifacts/download?kind=checkpoint":
-            self.assertEqual(set(re.findall(rb"sesame-\w+", own[source])), {b"sesame-code", b"sesame-line", b"sesame-secret"})
+            self.assertEqual(set(re.findall(rb"sesame-\w+", own[source])), {b"sesame-line", b"sesame-secret"})
+        self.assertIn(b"sesame-code", own[f"-o json cp {script}: -"])
         for token in stranger, self.bob:
             seen = dict(self.fetch(jobs, token))
             self.assertEqual({source: found for source, it in seen.items() if (found := re.findall(rb".{0,80}sesame-\w+", it))}, {})
