@@ -151,3 +151,6 @@ class PresentRights(GatewayTest):
         cluster.drigs("user", "delete", "hal", "--yes")
         cluster.drigs("user", "create", "hal")
         self.assertEqual(cluster.json("grant", job)["readers"], ["gus"])
+        # This name has nothing to inherit but its role.
+        cluster.drigs("token", "delete", cluster.json("user", "create", "ivy", "--role", "admin")["token_name"])
+        self.assertEqual(cluster.json("user", "create", "ivy")["role"], "user")

@@ -44,7 +44,7 @@ ssh no-such: NOT_FOUND; ssh-config: data; ssh-config --install: ok; ssh-proxy: I
 storage delete HELD: CONFLICT; storage settings: ok; storage status: ok; storage usage: ok; submit --hold --key k -- true: ok
 submit --hold --key k -- false: KEY_REUSED; submit --strict -c 64 -- true: INFEASIBLE; token list: ok
 token create --name t --user eve: ok; token delete t: ok; top: INVALID; update HELD --time 1h: ok; usage: ok; usage --export trace: ok
-user create eve --existing: ok; user list: ok; user delete eve --yes: ok; utilization: ok; wait DONE: ok; wait HELD --timeout 1s: WAIT_TIMEOUT
+user create eve: ok; user list: ok; user delete eve --yes: ok; utilization: ok; wait DONE: ok; wait HELD --timeout 1s: WAIT_TIMEOUT
 whoami: ok; worker list: ok; workers: ok; worker delete no-such --yes: NOT_FOUND; worker drain no-such: NOT_FOUND
 worker maintain no-such: NOT_FOUND; worker resume no-such: NOT_FOUND; jobs --token wrong: DENIED
 jobs -H 127.0.0.1:1 --deadline 1ms: UNAVAILABLE; job delete 1: INVALID; dataset: INVALID

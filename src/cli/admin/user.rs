@@ -16,7 +16,7 @@ use crate::context::pages;
 use crate::job::job_actions::cancel_in_batches;
 use crate::{Cell, Failure, Session, Table, setup::whoami};
 use drigs_client::api::{
-    Api, Consistency::Linearizable, JobAction, JobFilter, SecretOwner, TargetRef,
+    Api, Consistency::Linearizable, JobAction, JobFilter, JobView, SecretOwner, TargetRef,
 };
 use drigs_client::rpc::join::Audience;
 use drigs_core::level::PRIVACY_LEVEL;
@@ -112,12 +112,13 @@ async fn add(args: AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let AddArgs { name, role, existing, expires, public } = args;
     let owner = Owner { api: session.api, name: &name };
     let earlier = owner.tokens().await?;
-    if earlier.is_empty() && !existing && owner.exists().await? {
+    let is_new = earlier.is_empty() && !existing;
+    if is_new && (owner.has_data().await? || owner.has_former_rights().await?) {
         return Err(Failure::failed(format!(
-            "{name} has no login, but the name is in use and may have jobs, secrets or data. For the same person, add --existing; for another, first run `drigs user delete {name}`"
+            "{name} has no login, but still has jobs, secrets, data, workers or access that was granted. For the same person, add --existing; for another, first run `drigs user delete {name}`"
         )));
     }
-    let present = owner.role().await?;
+    let present = if is_new { None } else { owner.role().await? };
     let role = role.or(present).unwrap_or(Role::User);
     set_role(&name, role, present > Some(role), session).await?;
     let accounts = session.api.find_accounts(name.clone()).await?;
@@ -216,7 +217,7 @@ async fn confirm_removal(
     let (secrets, jobs) = (owner.secrets().await?.len(), owner.jobs(true).await?.len());
     let stored = owner.stored().await?;
     let datasets = owner.datasets().await?;
-    if tokens == 0 && !owner.exists().await? {
+    if tokens == 0 && owner.record().await?.is_none() && !owner.has_data().await? {
         return Err(Failure::not_found(format!("no user `{name}`; see `drigs user list`")));
     }
     let shared = Vec::from_iter(datasets.iter().filter(|(_, it)| **it).map(|(it, _)| it.as_str()));
@@ -293,10 +294,30 @@ impl Owner<'_> {
         Ok(self.record().await?.and_then(|it| it.role).or(roles.max()))
     }
 
-    /// Whether the cluster has anything but tokens under the name.
-    async fn exists(&self) -> Result<bool, Failure> {
-        Ok(self.record().await?.is_some()
-            || self.has_jobs().await?
+    /// Whether an earlier user of the name was given something. An admin can also name a future user, so only a known one counts.
+    async fn has_former_rights(&self) -> Result<bool, Failure> {
+        let (api, name) = (self.api, self.name);
+        let rules = api.rules(Linearizable).await?;
+        let filter = JobFilter { finished: true, limit: PAGE_SIZE, ..JobFilter::default() };
+        let is_granted = |job: JobView| std::future::ready(job.readers.contains(name));
+        Ok(rules.known_users.contains_key(name)
+            && (rules.bookings.values().any(|it| it.users.contains(name))
+                || api.queues(Linearizable).await?.iter().any(|it| it.queue.users.contains(name))
+                || api
+                    .destinations(Linearizable)
+                    .await?
+                    .iter()
+                    .any(|it| it.settings.users.contains(name))
+                || api
+                    .workers(Linearizable)
+                    .await?
+                    .iter()
+                    .any(|it| it.owner.as_deref() == Some(name.as_str()))
+                || pages::jobs(api, filter, Linearizable).try_any(is_granted).await?))
+    }
+
+    async fn has_data(&self) -> Result<bool, Failure> {
+        Ok(self.has_jobs().await?
             || !self.secrets().await?.is_empty()
             || !self.datasets().await?.is_empty()
             || self.stored().await? > Bytes(0))
