@@ -21,6 +21,8 @@ pub struct Marks {
     pub chunks: BTreeSet<Key>,
     /// Users for whom garbage collection could not list all chunks that are in use. It must delete none of these users' chunks.
     pub uncertain: BTreeSet<Namespace>,
+    /// When users were removed. Their earlier uploads get no grace period, because the next user with the name could read them.
+    pub removed: BTreeMap<Namespace, Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -200,9 +202,12 @@ impl Index {
                 at < refused + REFUSED_GRACE && at.max(refused) + REFUSED_GRACE <= now
             })
         };
+        let was_removed = |at: Instant| marks.removed.get(&key.0).is_some_and(|it| at <= *it);
         let is_unused = |entry: &Entry| {
             entry.held_in != self.collection
-                && entry.uploaded_at.is_none_or(|at| at + grace <= now || was_refused(at))
+                && entry
+                    .uploaded_at
+                    .is_none_or(|at| at + grace <= now || was_refused(at) || was_removed(at))
         };
         !marks.chunks.contains(&key)
             && !marks.uncertain.contains(&key.0)

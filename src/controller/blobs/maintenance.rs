@@ -64,6 +64,8 @@ const MAX_QUEUED_REQUESTS: usize = 16;
 const MAX_REPORTED_JOBS: usize = 20;
 /// Delay before an unscheduled repair, so that the upload or election that triggered it can finish first.
 const REPAIR_DELAY: Duration = Duration::from_secs(1);
+/// How soon the removal of a user starts a garbage collection.
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Uploads go only to voters, so a learner keeps its copy current by repairing after this many repair delays.
 const LEARNER_DELAYS: u32 = 10;
 /// Maximum delay from startup to the first scrub (checksum verification of all chunks), so that a controller that restarts often is
@@ -140,7 +142,14 @@ impl Collector {
         let (mut next_repair, mut next_gc) =
             (Instant::now() + REPAIR_DELAY, Instant::now() + config.gc_interval);
         let (mut delay, mut backoff) = (REPAIR_DELAY, REPAIR_DELAY);
+        let mut removals = raft.read(|state| state.counters.removed_users.clone());
         loop {
+            let removal = async {
+                while raft.read(|state| state.counters.removed_users == removals) {
+                    tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
+                }
+                removals = raft.read(|state| state.counters.removed_users.clone());
+            };
             let event = async {
                 tokio::select! {
                     () = node.options.repair_needed.notified() => {}
@@ -151,6 +160,7 @@ impl Collector {
             let (grace, done) = tokio::select! {
                 Some(request) = requests.recv() => (Some(request.grace), Some(request.done)),
                 () = node.space_needed.notified() => (Some(config.upload_grace), None),
+                () = removal => (Some(config.upload_grace), None),
                 () = sleep_until(next_gc.into()) => (Some(config.upload_grace), None),
                 () = sleep_until(next_repair.into()) => (None, None),
                 () = event => {
@@ -229,7 +239,8 @@ impl Collector {
         repository.index().begin_collection();
         let peers = self.node.peers.clone();
         let members = peers.members().into_set();
-        let (mut marks, known) = (Marks::default(), self.roots());
+        let (mut marks, known) =
+            (Marks { removed: self.removals(), ..Marks::default() }, self.roots());
         self.mark(&known, &mut marks).await;
         let garbage = find_garbage(repository, &marks, expiry).await;
         // Without garbage, an idle cluster writes nothing to its log.
@@ -252,6 +263,27 @@ impl Collector {
         }
         repository.index().forget_refusals(expiry.now);
         repository.compact().await
+    }
+
+    /// Returns the value of [`Marks::removed`].
+    fn removals(&self) -> BTreeMap<Namespace, Instant> {
+        let replica = &self.node.peers.replica;
+        let (now, instant) = (replica.clock.now(), Instant::now());
+        replica.raft.read(|state| {
+            // A removal is in the future only if the time was set back since.
+            let past = state
+                .counters
+                .removed_users
+                .iter()
+                .filter(|(_, it)| it.at <= now.max(state.counters.now));
+            past.filter_map(|(user, it)| {
+                Some((
+                    Namespace::of(user),
+                    instant.checked_sub(Duration::from_millis(now.since(it.at).0))?,
+                ))
+            })
+            .collect()
+        })
     }
 
     async fn mark(&mut self, roots: &BTreeSet<Root>, marks: &mut Marks) {

@@ -11,9 +11,9 @@ use std::{
 };
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use drigs_client::api::{Api as _, BlobFilter, blob::Scope};
+use drigs_client::api::{Api, BlobFilter, ErrorKind, blob::Scope};
 use drigs_client::blob::Tree;
-use drigs_core::model::{JobId, TaskState};
+use drigs_core::model::{BlobHash, JobId, TaskState};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -73,7 +73,15 @@ fn only_the_owner_and_readers_get_the_parts_of_a_job() {
     for job in [failed, running] {
         lab.run_ok(&["grant", &job.to_string(), "rea", "dan"]);
     }
+    let left = chunks(&lab, &lab.client, former);
     lab.run_ok(&["user", "delete", "dan", "--yes"]);
+    wait_until("the deleted user's chunks are collected", || {
+        let store = lab.client.blobs().chunks(Scope::User(Some("dan".into())));
+        left.iter().all(|hash| {
+            lab.wait(async { store.get(*hash).await })
+                .is_err_and(|it| it.kind == ErrorKind::NotFound)
+        })
+    });
     let namesake = token(&lab, "--user dan");
     let worker = lab.wait(Worker::join(&lab.controllers, &token(&lab, "--role worker")));
 
@@ -149,19 +157,8 @@ fn submit(lab: &Lab, token: &str, argument: &str, end: &str) -> JobId {
 
 /// Returns rows that ask by hash for each chunk of the job's trees, and of those that its reader is told of.
 fn chunk_requests(lab: &Lab, job: JobId, reader: &str) -> String {
-    let mut hashes = BTreeSet::new();
-    for api in [&lab.client, &client(lab, reader)] {
-        lab.wait(async {
-            let store = api.blobs().chunks(Scope::Job(job));
-            for view in
-                api.list_blobs(BlobFilter::new(job, None), LINEARIZABLE).await.unwrap().blobs
-            {
-                let tree = Tree::open(&store, view.blob.tree.root).await.unwrap();
-                let chunks = tree.chunks().try_concat().await.unwrap();
-                hashes.extend(chunks.iter().map(|(hash, _)| BASE64_STANDARD.encode(hash.0)));
-            }
-        });
-    }
+    let hashes = &chunks(lab, &lab.client, job) | &chunks(lab, &client(lab, reader), job);
+    let hashes = Vec::from_iter(hashes.iter().map(|it| BASE64_STANDARD.encode(it.0)));
     let scopes = [format!(r#"{{"job": {job}}}"#), String::from(r#"{"user": {"name": "bob"}}"#)];
     let rows = hashes.iter().flat_map(|hash| {
         scopes.iter().map(move |scope| {
@@ -169,6 +166,17 @@ fn chunk_requests(lab: &Lab, job: JobId, reader: &str) -> String {
         })
     });
     Vec::from_iter(rows).join("\n")
+}
+
+fn chunks(lab: &Lab, api: &dyn Api, job: JobId) -> BTreeSet<BlobHash> {
+    lab.wait(async {
+        let (store, mut hashes) = (api.blobs().chunks(Scope::Job(job)), BTreeSet::new());
+        for view in api.list_blobs(BlobFilter::new(job, None), LINEARIZABLE).await.unwrap().blobs {
+            let tree = Tree::open(&store, view.blob.tree.root).await.unwrap();
+            hashes.extend(tree.chunks().try_concat().await.unwrap().iter().map(|it| it.0));
+        }
+        hashes
+    })
 }
 
 fn is_read(row: &Row) -> bool {
