@@ -5,6 +5,7 @@ import shutil
 from drigs_testing import ROOT, wait_for
 from drigs_testing.by_hand import Daemon, HandStarted
 from drigs_testing.machines import MachinesTest
+from drigs_testing.paths import TOOLS
 
 PYTHON = "import sys; sys.path[:0] = ['/var/tmp']; import drigs; print(len(drigs.Client().workers()))"
 
@@ -38,6 +39,9 @@ class DefaultTls(MachinesTest):
         self.assertEqual(bob.http_status(f"http://{first.host}:8000/v1/health"), 0)
         first.drigs("--token", cluster.secret, "workers")
 
+        published = [TOOLS / "bin/drigs", "workers", "--url", f"https://{first.host}:8000"]
+        env = {"SSL_CERT_FILE": "/var/tmp/ca.pem", "DRIGS_API_KEY": token, "COLUMNS": "200"}
+        self.assertIn("spot", bob.run(*published, root=True, env=env).stdout)
         for machine in (ann, bob):
             shutil.copytree(ROOT / "python/drigs", machine.disk / "tmp/drigs")
         self.assertEqual(ann.run("python3", "-c", PYTHON).stdout, "2\n")

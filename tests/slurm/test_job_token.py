@@ -146,7 +146,7 @@ class WithoutClusterSecret(unittest.TestCase):
 
 class BehindProxy(unittest.TestCase):
     def test_a_job_reaches_the_controllers_as_its_worker_does(self):
-        with SlurmCluster(controllers=1, workers=0, tls=True) as cluster:
+        with SlurmCluster(controllers=1, workers=0, tls="default") as cluster:
             cluster.new_directory()
             (cluster.cwd / "proxy.conf").write_text("Port 3128\nListen 10.77.0.9\nConnectPort 7070\nBasicAuth ann pass-word\n")
             cluster.spawn("tinyproxy", "-d", "-c", "proxy.conf", stdout=subprocess.DEVNULL)

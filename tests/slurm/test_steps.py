@@ -62,7 +62,7 @@ class StepTest(SlurmTest):
 
 
 class InJob(StepTest):
-    options = {"controllers": 1}
+    options = {"controllers": 1, "tls": "default"}
 
     def test_tasks_get_ranks_and_the_environment_of_srun(self):
         script = """

@@ -1,5 +1,6 @@
 """Upgrades, backups, recovery and adoption."""
 
+import re
 import shutil
 import subprocess
 from datetime import UTC, datetime
@@ -141,6 +142,20 @@ class Maintenance(MachinesTest):
         self.assertEqual((a.state(running), a.json("inspect", f"{running}.0")["attempt"]), ("RUNNING", 1))
         a.drigs("run", "-l", "rack=3", "--", "true")
         a.check_data(job)
+
+    def test_an_adopted_cluster_keeps_the_ca_of_its_secret(self):
+        a, b, c, ann = [self.network.add(name) for name in ("a", "b", "c", "ann")]
+        for number, machine in enumerate((a, b, c), 1):
+            script = re.sub(r"TLS_\w+=\S+|cp /var/tmp/tls/\* \.;", "", OLD.format(number))
+            machine.shell(script.replace("echo secret", "echo a-secret-that-is-long-enough"))
+        ann.run("sh", "-c", a.drigs("--deadline=2m", "--token-file=/etc/drigs/token", "user", "create", "ann").stdout)
+        stop = "for pid in $(cat /run/old.pids); do kill $pid; tail --pid $pid -f /dev/null; done"
+        a.shell(stop)
+        line = a.init("--adopt")
+        b.shell(stop)
+        b.start("join", line, "--adopt")
+        for rack in (1, 2):
+            ann.drigs("run", "--chdir=/", "-l", f"rack={rack}", "--", "true")
 
     def forget(self, client, names):
         for name in names:
