@@ -44,7 +44,8 @@ class InstallLine(MachinesTest):
 
         created = b.drigs("user", "create", "ann")
         self.assertRegex(created.stdout, r"\Adrigs login drigs1_\S+\n\Z")
-        self.assertRegex(laptop.paste(printed_line(b.on_terminal("user", "create", "ann")), "fish").stderr, r"(?s)add \S+/.local/bin to your PATH.*logged in")
+        line = printed_line(b.on_terminal("user", "create", "ann"))
+        self.assertRegex(laptop.paste(line, "fish").stderr, r"(?s)add \S+/.local/bin to your PATH.*logged in")
         self.assertEqual(laptop.installed(), [OWN])
         self.assertEqual(laptop.run(OWN, "run", "--chdir=/", "--", "id", "-un").stdout, "drigs-ann\n")
         self.assertEqual(a.drigs("cluster", "invite", "-o", "csv").stdout.splitlines()[0], "name,line")
