@@ -117,6 +117,8 @@ class Services(PrivacyTest):
         worker = self.cluster.add_worker(start=False)
         self.addCleanup(worker.destroy)
         host = worker.env["DOCKER_HOST"] = f"unix://{worker.dir}/docker.sock"
+        # The client that was installed with the daemon has its version.
+        worker.env["PATH"] = f"/usr/bin:{worker.env['PATH']}"
         paths = [f"--{it}={worker.dir}/docker-{it}" for it in ("data-root", "exec-root", "pidfile")]
         command = [*worker.prefix, "dockerd", *paths, "--host", host, "--iptables=false", "--ip6tables=false", "--storage-driver=vfs"]
         daemon = self.cluster.spawn(*command, stderr=subprocess.DEVNULL)

@@ -28,9 +28,8 @@ pub fn plan(
     if is_required && matches!(run_as, RunAs::Agent | RunAs::User(_)) {
         return Err(PortGuard::refusal("it runs the jobs of all users under one account"));
     }
-    // Only root can enter a container's network, and so pass the guard.
-    if docker.is_some_and(|it| it.is_rootless() || !geteuid().is_root()) {
-        return without_guard(PortGuard::refusal("it uses Docker without root"));
+    if let Some(cause) = docker.and_then(|it| it.guard_obstacle(work)) {
+        return without_guard(PortGuard::refusal(cause));
     }
     if docker.is_some() && !work.needs_host_network() {
         let [a, b, c, d, e] = rand::random();

@@ -32,6 +32,8 @@ pub struct Docker {
     is_rootless: bool,
     /// Whether Podman runs the containers: as the program `docker`, or behind Docker's client.
     is_podman: bool,
+    /// Whether the client is too new to pass a MAC address to the daemon.
+    rejects_mac: bool,
     /// The limit on a container's processes and threads.
     process_limit: Option<u64>,
     /// The container's MAC address, unless Docker may choose it.
@@ -91,10 +93,10 @@ impl Docker {
         // The client runs with the job's environment, so pass the agent's daemon address as a flag.
         client.extend(env::var("DOCKER_HOST").map(|host| format!("--host={host}")));
         let version = daemon_version(&client, PROBE_TIMEOUT);
-        Some(version.map(|version| (Docker::inspect(client, has_gpus), version)))
+        Some(version.map(|version| (Docker::inspect(client, has_gpus, &version), version)))
     }
 
-    fn inspect(client: Vec<String>, has_gpus: bool) -> Docker {
+    fn inspect(client: Vec<String>, has_gpus: bool, version: &str) -> Docker {
         let (is_podman, is_rootless) = identify(&client);
         let gpus = match (has_gpus, is_podman) {
             (false, _) => GpuAccess::None,
@@ -106,6 +108,7 @@ impl Docker {
         let user = User::from_uid(Uid::effective()).ok().flatten();
         let agent_user = user.map_or_else(|| String::from("drigs"), |user| user.name);
         Docker {
+            rejects_mac: !is_podman && rejects_mac(&client, version),
             client,
             gpus,
             agent_user,
@@ -134,8 +137,14 @@ impl Docker {
         }
     }
 
-    pub(crate) fn is_rootless(&self) -> bool {
-        self.is_rootless
+    /// Returns why the port of a container for `work` cannot be guarded.
+    pub(crate) fn guard_obstacle(&self, work: &Work) -> Option<&'static str> {
+        // Only root can enter a container's network, and so pass the guard.
+        if self.is_rootless || self.agent_ids.0 != 0 {
+            return Some("it uses Docker without root");
+        }
+        (self.rejects_mac && !work.needs_host_network())
+            .then_some("its Docker client needs a daemon of version 25 or later for that")
     }
 
     /// Builds the `docker run` command and the other launch settings that run a job in its container.
@@ -311,6 +320,14 @@ impl Docker {
     }
 }
 
+/// From version 25 on, the client sends `--mac-address` in a form that older daemons lack, and then refuses to run.
+fn rejects_mac(client: &[String], daemon_version: &str) -> bool {
+    let is_recent =
+        |version: &str| Some(version.trim().split('.').next()?.parse::<u32>().ok()? >= 25);
+    let own = || run(client, &["version", "--format", "{{.Client.Version}}"], PROBE_TIMEOUT).ok();
+    is_recent(daemon_version) == Some(false) && own().is_some_and(|it| is_recent(&it) == Some(true))
+}
+
 /// Returns whether Podman runs the containers of `client`, and whether they are rootless.
 fn identify(client: &[String]) -> (bool, bool) {
     let ask = |command: &str, template: &str| {
@@ -368,6 +385,7 @@ mod tests {
             agent_ids: (0, 0),
             is_rootless: false,
             is_podman: false,
+            rejects_mac: false,
             process_limit: None,
             mac: None,
         }
@@ -388,6 +406,15 @@ mod tests {
         assert_eq!(found("*Host*) echo false"), (true, false));
         assert_eq!(found("*Host*) echo true"), (true, true));
         assert_eq!(found("nothing) true"), (false, false));
+    }
+
+    #[test]
+    fn only_a_recent_client_of_an_old_daemon_rejects_a_mac_address() {
+        let rejects = |client: &str, daemon| {
+            rejects_mac(&["/bin/sh".to_owned(), "-c".to_owned(), format!("echo {client}")], daemon)
+        };
+        assert!(rejects("28.2.2", "20.10.24+dfsg1"));
+        assert!(!rejects("24.0.9", "20.10.24") && !rejects("28.2.2", "25.0.0"));
     }
 
     #[test]
