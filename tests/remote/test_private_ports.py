@@ -125,7 +125,7 @@ class Services(PrivacyTest):
         self.addCleanup(lambda: (daemon.terminate(), daemon.wait(TIMEOUT)))
         docker = [*worker.prefix, "docker", "--host", host]
         wait_for("dockerd", lambda: self.cluster.run(*docker, "version", check=False).returncode == 0)
-        self.cluster.run("sh", "-c", 'tar -hc /bin/busybox | "$@" import - busybox', "sh", *docker)
+        self.cluster.run("sh", "-c", 'tar -hc --no-recursion /bin /bin/busybox | "$@" import - busybox', "sh", *docker)
         worker.start()
         self.cluster.wait_for_worker(worker)
 

@@ -25,6 +25,7 @@ use crate::data::attempt_dir::Launch;
 use crate::shim::start::{self, Main, StartError, Stdio};
 use crate::shim::tree;
 use crate::system::docker::ExecProcesses;
+use crate::system::process::Process;
 use crate::system::sys::{self, SingleThreaded, WaitStatus};
 use drigs_client::api::exec::{ExecRequest, ExitStatus, Frame, STDIN_WINDOW, Terminal};
 use drigs_core::model::submit_context::{SCRIPT, Variables};
@@ -200,7 +201,8 @@ impl Command {
             _ if self.status.is_some() => {}
             Some(processes) => _ = processes.signal_main(signal, with_group),
             None if with_group => tree::signal_group_exactly(self.main.process, signal),
-            None => _ = self.main.process.signal(signal),
+            // The process may have been hidden at its start. It is not reaped yet, so its pid is still its own.
+            None => _ = Process::with_pid(self.main.process.pid).map(|it| it.signal(signal)),
         }
     }
 
