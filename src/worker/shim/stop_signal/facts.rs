@@ -174,7 +174,8 @@ fn inspect<T>(process: Process, read: impl Fn() -> io::Result<T>) -> io::Result<
     let (own_gid, dumpable) = (getegid(), dumpable_behavior()?);
     let changed = set_thread_res_gid(None, Gid::from_raw(gid), None)
         .and_then(|()| set_thread_res_uid(None, Uid::from_raw(uid), None));
-    let result = changed.map_or(Err(denied), |()| read());
+    // A private `/proc` says that a process which the user may not inspect does not exist.
+    let result = if changed.is_ok() && process.is_there() { read() } else { Err(denied) };
     set_thread_res_uid(None, Uid::ROOT, None)
         .and_then(|()| set_thread_res_gid(None, own_gid, None))
         .expect("a thread can return to its saved ids");
