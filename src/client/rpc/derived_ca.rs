@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn the_ca_of_a_secret_never_changes() {
         let fingerprint = cached_fingerprint(SECRET, None).unwrap();
-        expect![""].assert_eq(&fingerprint);
+        expect!["0J03CJOZB4hBnB_hVthd1Rwgbm-npfzXkSrh8ZE1dGI"].assert_eq(&fingerprint);
         assert_ne!(cached_fingerprint(&format!("{SECRET}s"), None).unwrap(), fingerprint);
     }
 
