@@ -29,8 +29,8 @@ use crate::lab::{DRIGS, Lab, TIMEOUT, text, wait_until};
 
 /// What a reader gets. `mark_` precedes each name.
 const SHARED: [&str; 5] = ["command", "output", "artifact", "checkpoint", "result"];
-/// What only the owner gets. Nobody gets the `secret`, or the job of the `former` user.
-const PRIVATE: [&str; 3] = ["variable", "code", "filename"];
+/// What only the owner gets, the secret because the job writes it to a file. Nobody gets the job of the `former` user.
+const PRIVATE: [&str; 4] = ["variable", "code", "filename", "secret"];
 /// Stands for an open session or port, which only the owner gets.
 const CONNECTION: &str = "connection";
 
@@ -240,7 +240,7 @@ fn find_marks(bytes: &[u8]) -> Vec<String> {
             zstd::Decoder::new(rest).unwrap().single_frame().read_to_end(&mut plain).unwrap();
             marks.extend(find_marks(&plain));
         } else if let Some(name) = rest.strip_prefix(b"mark_") {
-            let mut all = SHARED.iter().chain(&PRIVATE).chain(&[CONNECTION, "secret", "former"]);
+            let mut all = SHARED.iter().chain(&PRIVATE).chain(&[CONNECTION, "former"]);
             marks.extend(all.find(|it| name.starts_with(it.as_bytes())).map(ToString::to_string));
         }
     }
