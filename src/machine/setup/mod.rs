@@ -95,14 +95,14 @@ async fn run(
     purpose: Purpose,
     prepare: impl AsyncFnOnce(&Layout, Option<Settings>) -> anyhow::Result<Settings>,
 ) -> anyhow::Result<()> {
+    if args.foreground {
+        drigs_client::command_line::conceal_credentials()?;
+    }
     let (layout, stop) = (locate::layout(args.dir.dir.as_deref())?, termination()?);
     options::check_variables(args, daemons)?;
     let existed = layout.root.exists();
     let (lock, known) = open(&layout, args).await?;
     let changed = known.clone().map(|known| options::change(known, args)).transpose()?;
-    if args.foreground {
-        drigs_client::command_line::conceal_credentials()?;
-    }
     // A second command only changes the settings of a machine that runs in the foreground.
     let is_guest = known.as_ref().is_some_and(|it| it.foreground) && layout.is_agent_running();
     let mut services = (!is_guest).then(|| Services::new(&layout, args.foreground)).transpose()?;
