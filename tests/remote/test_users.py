@@ -19,7 +19,7 @@ class Users(ClusterTest):
     def test_identities(self):
         cluster = self.cluster
         cy, ada = log_in(cluster, "cy", "--expires", "1d"), log_in(cluster, "ada", "--role", "admin")
-        self.assertRegex(cy.line, r"\Adrigs login --tls off drigs1_\S+\n\Z")
+        self.assertRegex(cy.line, r"\Adrigs login drigs1_\S+\n\Z")
         self.assertRegex(cy.drigs("whoami").stdout, r"\AUser +cy\nRole +user\nCredential +token cy-\w+\n\Z")
         self.assertRegex(ada.drigs("whoami").stdout, r"User +ada\nRole +admin\n.*\nSubmits as +laptop")
         self.assertEqual(log_in(cluster, "李", "--role", "viewer").json("whoami")["role"], "viewer")
