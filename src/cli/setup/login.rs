@@ -43,7 +43,7 @@ pub fn run(args: &LoginArgs, global: &GlobalArgs) -> Result<(), Failure> {
         .ok_or_else(|| Failure::usage("cannot locate the config file: set HOME or DRIGS_CONFIG"))?;
     let previous = Config::read(&path, false)?;
     let proxy = global.proxy.clone().or(previous.proxy).filter(|url| !url.is_empty());
-    let tls = Caller { setting: global.tls, ..join.caller() }.tls().map_err(usage_error)?;
+    let tls = Caller { setting: global.tls, ..Caller::of(&join) }.tls().map_err(usage_error)?;
     let is_plain = tls.is_none();
     let tunnel = Proxy::parse(proxy.as_deref().unwrap_or_default()).map_err(usage_error)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

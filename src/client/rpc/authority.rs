@@ -1,13 +1,18 @@
 //! The cluster's certificate authority (CA).
 
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, Error, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
+use ring::digest::{SHA256, digest};
 use rustls::pki_types::{CertificateDer, ServerName};
 
-use crate::rpc::tls::CONTROLLER;
 use drigs_core::model::{Millis, Timestamp};
+
+/// The fixed DNS name in every controller certificate. Clients verify this name instead of the address that they dialled, so any
+/// address, port or tunnel that passes TLS through works. That is safe because only the cluster's CA issues the name.
+pub const CONTROLLER: &str = "controller.drigs.internal";
 
 /// A certificate and its private key, in PEM format.
 pub struct Issued {
@@ -20,6 +25,11 @@ const NAME: &str = "DRIGS cluster authority";
 pub const MAX_LIFETIME: Millis = Millis::from_hours(820 * 24);
 /// Certificates are valid from this long before they are issued, for clocks that are behind.
 const BACKDATING: Millis = Millis::from_hours(24);
+
+/// Returns the SHA-256 hash of a certificate, in URL-safe base64.
+pub fn fingerprint(certificate: &CertificateDer<'_>) -> String {
+    BASE64_URL_SAFE_NO_PAD.encode(digest(&SHA256, certificate))
+}
 
 /// Whether `key` is the key of one of the `certificates`, and these were made by [`create`].
 pub fn is_key_of(key: &str, certificates: &[CertificateDer<'_>]) -> bool {

@@ -19,7 +19,6 @@ use zeroize::Zeroizing;
 
 use crate::durable;
 use crate::rpc::authority::{self, Issued};
-use crate::rpc::pinned_ca;
 use drigs_core::model::{Millis, Timestamp};
 
 /// Anyone who connects gets the CA's public key, and can test guesses of the secret against it.
@@ -86,7 +85,7 @@ fn cached_fingerprint(secret: &str, cache: Option<&Path>) -> anyhow::Result<Stri
         return Ok(fingerprint.to_owned());
     }
     let certificate = CertificateDer::from_pem_slice(derive(secret)?.certificate.as_bytes())?;
-    let fingerprint = pinned_ca::fingerprint(&certificate);
+    let fingerprint = authority::fingerprint(&certificate);
     if let Some((dir, file)) = cache.zip(file) {
         let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
         // Without the entry, the next command is only slower.

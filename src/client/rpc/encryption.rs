@@ -3,25 +3,15 @@
 use std::{fs, io, path::Path};
 
 use anyhow::{Context as _, bail, ensure};
-use clap::{Args, builder::BoolishValueParser};
 
 use crate::durable;
 use crate::rpc::{
     derived_ca,
-    join::is_local,
+    join::{JoinString, is_local},
     pinned_ca::{self, Pins},
     tls::Tls,
 };
 use drigs_core::model::TokenName;
-
-/// The `--tls` flag of a daemon.
-#[derive(Args, Clone, Copy, Debug, Default)]
-pub struct TlsSetting {
-    /// Whether to encrypt connections: on or off. With off, anyone on the network can read tokens and jobs [default: on beyond
-    /// loopback, if there is a secret or token]
-    #[arg(id = "tls", long = "tls", env = "DRIGS_TLS", value_name = "BOOL", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
-    pub is_on: Option<bool>,
-}
 
 /// What a client or worker was given to connect with.
 #[derive(Clone, Copy, Default)]
@@ -41,7 +31,16 @@ const HTTPS: &str = "https://";
 /// The file in a daemon's data directory that says that its cluster is not a plain one.
 const MARKER: &str = "TLS";
 
-impl Caller<'_> {
+impl<'a> Caller<'a> {
+    pub fn of(join: &'a JoinString) -> Self {
+        Caller {
+            fingerprints: &join.ca,
+            token: Some(&join.token),
+            addresses: &join.controllers,
+            ..Caller::default()
+        }
+    }
+
     /// Returns the TLS configuration, or `None` for plain text. A CA that the caller was given wins over `--tls off`.
     ///
     /// # Errors

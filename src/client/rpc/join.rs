@@ -10,7 +10,7 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use serde::{Deserialize, Serialize};
 
 use crate::api::ApiError;
-use crate::rpc::{encryption::Caller, transport};
+use crate::rpc::transport;
 
 const PREFIX: &str = "drigs1_";
 const CHECKSUM_LEN: usize = 4;
@@ -110,15 +110,6 @@ impl JoinString {
             Audience::User | Audience::Machine => {
                 format!("{}{setting} {string}", self.audience.command())
             }
-        }
-    }
-
-    pub fn caller(&self) -> Caller<'_> {
-        Caller {
-            fingerprints: &self.ca,
-            token: Some(&self.token),
-            addresses: &self.controllers,
-            ..Caller::default()
         }
     }
 

@@ -6,7 +6,6 @@ use std::sync::{Arc, OnceLock};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use data_encoding::HEXLOWER;
 use parking_lot::Mutex;
-use ring::digest::{SHA256, digest};
 use rustls::{
     DigitallySignedStruct, Error, OtherError, RootCertStore, SignatureScheme,
     client::{
@@ -17,7 +16,7 @@ use rustls::{
     pki_types::{CertificateDer, ServerName, UnixTime},
 };
 
-use crate::rpc::derived_ca;
+use crate::rpc::{authority::fingerprint, derived_ca};
 use drigs_core::model::TokenName;
 
 /// The most CA certificates that a controller sends. A large CA bundle would exceed the size limit of a TLS handshake.
@@ -57,11 +56,6 @@ enum PinError {
     Unknown,
     #[error("the server did not send its CA certificate; check the address")]
     NotSent,
-}
-
-/// Returns the SHA-256 hash of a certificate, in URL-safe base64.
-pub fn fingerprint(certificate: &CertificateDer<'_>) -> String {
-    BASE64_URL_SAFE_NO_PAD.encode(digest(&SHA256, certificate))
 }
 
 /// Appends the fingerprints of a cluster's CAs to a new token, each after a dash, so that its holder can verify the controllers.

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context as _, anyhow};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use clap::Args;
+use clap::{Args, builder::BoolishValueParser};
 use parking_lot::Mutex;
 use rustls::{
     CertificateError, ClientConfig, ConfigBuilder, RootCertStore, ServerConfig,
@@ -27,18 +27,13 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use tracing::{info, warn};
 
 use crate::rpc::{
-    authority::{self, Issued},
+    authority::{self, CONTROLLER, Issued, fingerprint},
     derived_ca,
-    encryption::TlsSetting,
     fixed_name::FixedName,
     known_cluster::KnownCluster,
-    pinned_ca::{MAX_CAS, PinnedCa, Pins, fingerprint},
+    pinned_ca::{MAX_CAS, PinnedCa, Pins},
 };
 use drigs_core::model::Timestamp;
-
-/// The fixed DNS name in every controller certificate. Clients verify this name instead of the address that they dialled, so any
-/// address, port or tunnel that passes TLS through works. That is safe because only the cluster's CA issues the name.
-pub const CONTROLLER: &str = "controller.drigs.internal";
 
 static CONTROLLER_NAME: LazyLock<ServerName<'static>> =
     LazyLock::new(|| ServerName::try_from(CONTROLLER).expect("the constant is a valid DNS name"));
@@ -49,6 +44,15 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> =
 /// A controller starts to warn this many days before its certificate expires.
 const RENEWAL_DAYS: u32 = 30;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// The `--tls` flag of a daemon.
+#[derive(Args, Clone, Copy, Debug, Default)]
+pub struct TlsSetting {
+    /// Whether to encrypt connections: on or off. With off, anyone on the network can read tokens and jobs [default: on beyond
+    /// loopback, if there is a secret or token]
+    #[arg(id = "tls", long = "tls", env = "DRIGS_TLS", value_name = "BOOL", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    pub is_on: Option<bool>,
+}
 
 /// The TLS flags of a controller.
 #[derive(Args, Clone, Debug, Default)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::{
     auth::{
         audit::{AuditRecord, audit},
-        principal::Principal,
+        principal::{Caller, Principal},
         privacy,
     },
     secrets::job_tokens::JobIdentity,
@@ -18,24 +18,6 @@ use drigs_core::model::{
     BlobKind, Readers, Role, Sort as _, Timestamp, TokenName, UserName, submit_context,
     text::shorten,
 };
-
-/// An authenticated client.
-#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
-pub enum Caller {
-    /// A caller with full access: a holder of the cluster secret or, if the cluster has no secret, root or the controller's own
-    /// user.
-    #[display("cluster")]
-    Cluster,
-    /// The holder of a user token.
-    #[display("{user} ({token})")]
-    Person { token: TokenName, user: UserName, role: Role },
-    /// A user of the controller's machine who presented no token.
-    #[display("{user} (uid {uid})")]
-    LocalUser { uid: u32, user: UserName, role: Role },
-    /// A running job that authenticated with the access token issued to it. It acts as the job's owner, but never has admin rights.
-    #[display("{} (attempt {})", _0.user, _0.attempt)]
-    Job(JobIdentity),
-}
 
 /// An [`Api`] restricted to one caller. Writes every change to the audit log with the caller, address, action and target.
 #[derive(Clone, derive_more::Debug)]

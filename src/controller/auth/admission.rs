@@ -7,9 +7,9 @@ use tokio::time::Instant;
 use crate::raft::{Clock, Raft};
 use crate::{
     auth::{
-        access::Caller,
         audit::AuditLog,
         authentication::Authentication,
+        principal::Caller,
         principal::{Principal, RoleCheck, Subject, not_a_user_token},
         rate_limiter::{Network, RateLimiter, network},
     },

@@ -3,11 +3,7 @@
 use std::{net::IpAddr, sync::Arc};
 
 use crate::{
-    auth::{
-        access::{Access, Caller},
-        admission::Admission,
-        principal::Principal,
-    },
+    auth::{access::Access, admission::Admission, principal::Caller, principal::Principal},
     blobs::Storage,
     workers::relay::Relay,
 };
@@ -58,7 +54,7 @@ impl Admit for ClientAdmission {
         let credentials = Credentials { token: credential.map(str::to_owned), peer };
         Box::pin(async move {
             let principal = backends.admission.authenticate(&credentials).await?;
-            let access = principal.restrict(backends.router.clone())?;
+            let access = Access::new(backends.router.clone(), principal.clone())?;
             Ok(Arc::new(ClientApi { access, principal, backends }) as Arc<dyn Api>)
         })
     }

@@ -8,15 +8,30 @@ use uuid::Uuid;
 
 use crate::raft::Raft;
 use crate::{
-    auth::{
-        access::{Access, Caller},
-        audit::{AuditLog, AuditRecord, audit},
-    },
+    auth::audit::{AuditLog, AuditRecord, audit},
     calls::attempts::{self, LiveAttempt},
     secrets::job_tokens::JobIdentity,
 };
-use drigs_client::api::{Api, ApiError, ErrorKind};
+use drigs_client::api::{ApiError, ErrorKind};
 use drigs_core::model::{AttemptId, Role, Timestamp, TokenName, UserName};
+
+/// An authenticated client.
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+pub enum Caller {
+    /// A caller with full access: a holder of the cluster secret or, if the cluster has no secret, root or the controller's own
+    /// user.
+    #[display("cluster")]
+    Cluster,
+    /// The holder of a user token.
+    #[display("{user} ({token})")]
+    Person { token: TokenName, user: UserName, role: Role },
+    /// A user of the controller's machine who presented no token.
+    #[display("{user} (uid {uid})")]
+    LocalUser { uid: u32, user: UserName, role: Role },
+    /// A running job that authenticated with the access token issued to it. It acts as the job's owner, but never has admin rights.
+    #[display("{} (attempt {})", _0.user, _0.attempt)]
+    Job(JobIdentity),
+}
 
 /// Returns the highest role that a credential can still have, or an error once it was revoked or has expired.
 pub(crate) type RoleCheck = Arc<dyn Fn() -> Result<Role, ApiError> + Send + Sync>;
@@ -55,11 +70,6 @@ impl Principal {
             Subject::Client(caller) => Ok(caller),
             Subject::Worker(uuid) => Err(not_a_user_token(&TokenName::of_worker(*uuid))),
         }
-    }
-
-    /// Returns `api`, restricted to the calls that this client may make.
-    pub fn restrict(&self, api: Arc<dyn Api>) -> Result<Access, ApiError> {
-        Access::new(api, self.clone())
     }
 
     /// Returns the caller with the role that is left to it: the lower of its credential's and its user's.

@@ -212,7 +212,13 @@ impl ControllerArgs {
             self.id,
             self.peers.as_deref().unwrap_or_default()
         );
-        let tls = tls::choose(&self, token.as_deref(), &peers)?;
+        let addresses = tls::Addresses {
+            listeners: [self.listen, self.http],
+            gateway: &self.gateway,
+            id: self.id,
+            peers: &peers,
+        };
+        let tls = tls::choose(self.tls, token.as_deref(), &self.data_dir, addresses)?;
         // The workers of an ordinary user run every job as that user, so other users must not submit jobs.
         let role = if rustix::process::geteuid().is_root() { Role::User } else { Role::Viewer };
         Ok(Config {

@@ -313,7 +313,8 @@ impl Proxy {
             return service.problem().unwrap_or_else(|| String::from("retry later"));
         };
         let explained = async {
-            let api = client.principal.restrict(self.auth.api.clone())?;
+            let api =
+                crate::auth::access::Access::new(self.auth.api.clone(), client.principal.clone())?;
             api.explain(TargetRef::Job(*job), Consistency::Linearizable).await
         };
         match explained.await {

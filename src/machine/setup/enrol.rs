@@ -17,7 +17,8 @@ use drigs_client::api::{
 };
 use drigs_client::firewall::Firewall;
 use drigs_client::rpc::{
-    dialer::Dialer, join_line::JoinLine, machines::MachineClient, pinned_ca::fingerprint, tls::Tls,
+    authority::fingerprint, dialer::Dialer, encryption::Caller, join_line::JoinLine,
+    machines::MachineClient, tls::Tls,
 };
 use drigs_core::model::TokenHash;
 use drigs_worker::{agent::connection::credential::Credential, system::clock::wall_clock};
@@ -38,7 +39,7 @@ pub async fn machine(
 ) -> anyhow::Result<Settings> {
     let JoinLine { join, permit } =
         line.with_context(|| format!("this machine needs a join line; {INVITE}"))?;
-    let tls = if join.ca.is_empty() { None } else { join.caller().tls()? };
+    let tls = if join.ca.is_empty() { None } else { Caller::of(&join).tls()? };
     let tls = tls.context("this line is for a cluster without TLS; use `drigs-worker --join`")?;
     let old = Installation::read(layout, &args.machine)?;
     let mut settings = Installation::settings(old.as_ref(), layout, &args.machine)?;

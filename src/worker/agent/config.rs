@@ -22,10 +22,11 @@ use crate::system::{account::RunAs, clock, machine};
 use drigs_client::rpc::{
     account::current_user,
     connector::Connector,
-    encryption::{self, Caller, TlsSetting},
+    encryption::{self, Caller},
     join::{self, Audience, JoinString},
     proxy::Proxy,
     secret::Secret,
+    tls::TlsSetting,
 };
 use drigs_client::telemetry::LogFormat;
 use drigs_core::model::{

@@ -15,12 +15,13 @@ use super::fake::{Fake, TOKEN, any_port, services};
 use crate::api::{Api, ApiError, ErrorKind};
 use crate::rpc::samples;
 use crate::rpc::{
+    authority::{self, CONTROLLER, fingerprint},
     client::{Client, ClientConfig},
     connector::Connector,
     encryption::Caller,
-    pinned_ca::{Pins, add_to_token, fingerprint, in_token},
+    pinned_ca::{Pins, add_to_token, in_token},
     server::{Services, maybe_tls::MaybeTlsStream, serve},
-    tls::{CONTROLLER, Tls},
+    tls::Tls,
 };
 
 /// Writes a new CA, a controller certificate (`own`) and a certificate for another name (`other`).
@@ -206,7 +207,6 @@ async fn renewed_certificates_are_used_without_a_restart() {
 /// https://github.com/openssl/openssl/issues/14771 and https://github.com/moby/moby/issues/25112: the error did not name the clock.
 #[tokio::test]
 async fn only_a_certificate_outside_its_dates_names_the_clock() {
-    use crate::rpc::authority;
     use drigs_core::model::{Millis, Timestamp};
 
     let (now, year) = (crate::wall_clock(), Millis::from_hours(365 * 24));

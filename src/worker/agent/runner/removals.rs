@@ -15,7 +15,7 @@ use crate::agent::staging::Cache;
 use crate::data;
 use crate::data::attempt_dir::{DataDir, remove_tmp, remove_tree};
 use crate::system::{env::JOB_USER, private_account};
-use drigs_client::rpc::{pinned_ca::fingerprint, session::Welcome, tls::Tls};
+use drigs_client::rpc::{authority::fingerprint, session::Welcome, tls::Tls};
 use drigs_client::spawn_blocking;
 use drigs_core::model::{Assignment, Collect as _, Problem, ProblemKind, Removal, UserName};
 
