@@ -43,7 +43,7 @@ pub fn conceal_credentials() -> anyhow::Result<()> {
         let parent = |it: &proc::Stat| proc::stat(it.ppid);
         successors(proc::stat("self"), parent).skip(1).find(|process| {
             let arguments = proc::strings(process.pid, "cmdline").unwrap_or_default().join(" ");
-            values.iter().any(|it| has_word(&arguments, it))
+            values.iter().any(|it| has_copy(&arguments, it))
         })
     };
     if holder().is_some() {
@@ -76,12 +76,13 @@ fn credentials(line: &[u8]) -> Vec<Range<usize>> {
     found
 }
 
-/// Whether `text` has `word` other than as a part of a longer name or path.
-fn has_word(text: &str, word: &str) -> bool {
-    let is_name = |it: char| it.is_alphanumeric() || "-_./".contains(it);
-    text.match_indices(word).any(|(at, _)| {
-        !text[..at].ends_with(is_name) && !text[at + word.len()..].starts_with(is_name)
-    })
+/// Whether a parent's `arguments` have the credential. A short token can occur there by chance, so it counts only with its flag.
+fn has_copy(arguments: &str, credential: &str) -> bool {
+    const UNIQUE_LEN: usize = 16;
+    let credential = credential.trim();
+    let is_telling =
+        credential.len() >= UNIQUE_LEN || credential.contains('@') || arguments.contains("--token");
+    !credential.is_empty() && is_telling && arguments.contains(credential)
 }
 
 #[cfg(test)]
@@ -108,8 +109,9 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_a_parents_path_is_no_copy() {
-        assert!(has_word("sh -c drigs --token='test' &", "test"));
-        assert!(!has_word("bash /srv/test/start-test.sh", "test"));
+    fn a_chance_match_in_a_parent_is_no_copy() {
+        assert!(has_copy("sh -c drigs --token='test' &", "test"));
+        assert!(has_copy("start.sh drigs1_0123456789", "drigs1_0123456789"));
+        assert!(!has_copy("cargo test", "test") && !has_copy("drigs --token x", " "));
     }
 }

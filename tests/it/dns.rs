@@ -46,7 +46,11 @@ fn clients_use_whichever_name_resolves() {
         "slow.test:7070",
         "gone.test:7070,slow.test:7070,127.0.0.1:1",
     ] {
-        machine.expect(0, "root", &format!("{SUBMIT} --token s3cret -H {controllers} -- true"));
+        machine.expect(
+            0,
+            "root",
+            &format!("{SUBMIT} --tls off --token s3cret -H {controllers} -- true"),
+        );
         let urls = controllers.replace(":7070", ":8000");
         let python = format!("import drigs; drigs.Client('{urls}', 's3cret').submit(['true'])");
         machine.expect(0, "root", &format!("timeout 100 python3 -c \"{python}\""));
@@ -67,7 +71,7 @@ fn workers_join_through_whichever_name_resolves() {
     let Some(mut machine) = machine_with_controller() else { return };
     let many = format!("{}live.test:7070", unanswered_names());
     for (name, join) in [("many", many.as_str()), ("slow", "slow.test:7070")] {
-        let flags = format!("--token s3cret --gpus none --name {name} --data-dir {name}");
+        let flags = format!("--tls off --token s3cret --gpus none --name {name} --data-dir {name}");
         machine.start(name, "root", &format!("drigs worker {flags} --join {join}"));
         machine.wait_for(&format!("drigs --token s3cret workers | grep {name}"));
         machine.stop(name, "TERM");
