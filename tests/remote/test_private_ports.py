@@ -103,12 +103,12 @@ class Services(PrivacyTest):
 
     def test_a_shared_worker_that_cannot_close_the_port_needs_the_owners_consent(self):
         without_filter = ["setpriv", "--bounding-set=-net_admin"]
-        for worker, cause in [
-            (self.worker("--run-as", "daemon"), "under one account"),
-            (self.worker(prefix=without_filter), "CAP_NET_ADMIN"),
-        ]:
-            self.assertRegex(self.refusal(worker), f"{cause}.*--service-open-port")
+        for worker in self.worker("--run-as", "daemon"), self.worker(prefix=without_filter):
+            job = self.cluster.submit(*self.flags(worker), "--service", "waiting", *SERVER)
+            self.assertRegex(self.cluster.drigs("explain", job).stdout, "other users from the service's port.*--service-open-port")
             self.serve(worker, "--service-open-port")
+            self.assertEqual(self.cluster.state(job), "QUEUED")
+            self.cluster.drigs("cancel", job)
         self.serve(self.worker("--run-as", "agent", "--owner", "daemon", prefix=without_filter))
 
     def test_a_service_in_docker_does_not_answer_at_the_containers_address(self):

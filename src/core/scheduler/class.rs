@@ -166,7 +166,7 @@ impl JobClass {
 
     /// Whether the worker's name, version, backends, labels and taint allow jobs of this class, regardless of free resources.
     pub fn admits(&self, worker: &Worker) -> bool {
-        worker.capabilities.contains(self.capabilities) && self.admits_if_upgraded(worker)
+        worker.offered().contains(self.capabilities) && self.admits_if_upgraded(worker)
     }
 
     /// Whether the worker's name, backends, labels and taint allow jobs of this class, regardless of its version.

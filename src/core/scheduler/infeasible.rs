@@ -194,7 +194,7 @@ fn unmet_constraint(workers: &[&Worker], class: &JobClass) -> String {
     }
     let workers = allowed;
     if let Some(worker) = workers.iter().find(|it| class.admits_if_upgraded(it)) {
-        let missing = class.capabilities.without(worker.capabilities);
+        let missing = class.capabilities.without(worker.offered());
         return format!("the matching workers need {}", missing.remedy());
     }
     if let Some(backend) = workers.iter().map(|it| class.missing_backend(it)).min().flatten() {

@@ -93,8 +93,8 @@ pub(super) fn ineligibility(worker: &Worker, class: &JobClass) -> Option<String>
     if let Some(taint) = class.taint(worker) {
         return Some(format!("tainted, so usable only by jobs with the label taint={taint}"));
     }
-    if !worker.capabilities.contains(class.capabilities) {
-        let missing = class.capabilities.without(worker.capabilities);
+    if !worker.offered().contains(class.capabilities) {
+        let missing = class.capabilities.without(worker.offered());
         return Some(format!("needs {}", missing.remedy()));
     }
     if *cpus > worker.cpus {

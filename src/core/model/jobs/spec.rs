@@ -499,7 +499,10 @@ impl JobSpec {
     /// which `apply` checks, and which therefore cannot change for a job that older controllers accept.
     pub fn placement_capabilities(&self) -> Capabilities {
         let has_path = self.uses_container() && self.container.iter().any(|it| it.is_path());
+        let has_private_port =
+            self.remote().service.as_ref().is_some_and(|it| !it.shared && !it.open_port);
         self.required_capabilities()
+            | if has_private_port { Capabilities::PRIVATE_PORTS } else { Capabilities::NONE }
             | if has_path { Capabilities::APPTAINER } else { Capabilities::NONE }
     }
 

@@ -47,6 +47,10 @@ impl Capabilities {
     pub const BUILDS: Self = Self(131_072);
     /// The worker supports `--results`.
     pub const RESULT_LOGS: Self = Self(262_144);
+    /// The worker cannot keep its users from each other's ports. It is the only bit that announces a lack.
+    pub const OPEN_PORTS: Self = Self(524_288);
+    /// What a private service needs. No worker announces it: see [`Worker::offered`](crate::model::Worker::offered).
+    pub const PRIVATE_PORTS: Self = Self(1_048_576);
     /// The features that depend on the version alone. A leader refuses a worker that lacks one; old log entries have such workers.
     pub const ALL: Self = Self(
         Self::STREAMS.0
@@ -72,6 +76,11 @@ impl Capabilities {
 
     /// Describes what a worker that lacks these capabilities needs.
     pub(crate) fn remedy(self) -> String {
+        if self.contains(Self::PRIVATE_PORTS) {
+            return String::from(
+                "root, nftables and an account for each user, to keep other users from the service's port; or submit it with --service-open-port",
+            );
+        }
         match self.without(Self::UV | Self::PIXI | Self::APPTAINER) {
             Self::NONE => format!("the program {self} (see `drigs doctor` there)"),
             _ => String::from("a DRIGS upgrade"),

@@ -108,6 +108,15 @@ pub enum Link {
 }
 
 impl Worker {
+    /// Returns the capabilities that the scheduler compares with a job's. A personal worker has no other users to keep from a port.
+    pub fn offered(&self) -> Capabilities {
+        match self.capabilities.contains(Capabilities::OPEN_PORTS) && self.tenancy.owner().is_none()
+        {
+            true => self.capabilities,
+            false => self.capabilities | Capabilities::PRIVATE_PORTS,
+        }
+    }
+
     /// Default time for which a task keeps running without a controller, unless its worker is ephemeral (a spot instance, for
     /// example). Covers a one-hour controller outage plus 15 minutes to reconnect.
     pub const STANDING_LOST_AFTER: LostAfter = LostAfter::After(Millis::from_secs(75 * 60));

@@ -127,7 +127,9 @@ impl LaunchBuilder {
 
     pub fn capabilities(&self) -> Capabilities {
         let apptainer = self.apptainer.as_ref().map(|_| Capabilities::APPTAINER);
-        system::programs::capabilities() | apptainer.unwrap_or_default()
+        let is_open = !self.config.single_user && !port_guard::is_possible(&self.config.run_as);
+        let ports = if is_open { Capabilities::OPEN_PORTS } else { Capabilities::NONE };
+        system::programs::capabilities() | apptainer.unwrap_or_default() | ports
     }
 
     /// Builds the command, environment and limits with which an assigned attempt starts. If the attempt cannot start here, returns

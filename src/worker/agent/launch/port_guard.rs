@@ -1,11 +1,27 @@
 //! Decides how the port of a private service is [guarded](PortGuard), and whether the service may start without that.
 
+use std::sync::LazyLock;
+
 use rustix::process::geteuid;
 
 use crate::agent::driver::{Work, docker::Docker, gang};
 use crate::data::settings::port_guard::{Network, PortGuard};
 use crate::system::account::RunAs;
 use drigs_core::model::Assignment;
+
+/// Whether this worker can keep its users from each other's ports. If not, private services wait for another one.
+pub fn is_possible(run_as: &RunAs) -> bool {
+    static HAS_FILTER: LazyLock<bool> = LazyLock::new(|| {
+        // Nothing listens on port 0, and the table goes at once.
+        let trial = PortGuard { port: 0, network: Network::Host { uid: 0 }, is_required: true };
+        trial.load(&format!("drigs-trial-{:08x}", rand::random::<u32>())).is_ok()
+    });
+    !has_one_account(run_as) && *HAS_FILTER
+}
+
+fn has_one_account(run_as: &RunAs) -> bool {
+    matches!(run_as, RunAs::Agent | RunAs::User(_))
+}
 
 /// Returns the guard of an attempt that runs in `docker` or else on the machine. It `is_required` on a worker that users share.
 ///
@@ -25,7 +41,7 @@ pub fn plan(
         return Ok(None);
     };
     let without_guard = |message| if is_required { Err(message) } else { Ok(None) };
-    if is_required && matches!(run_as, RunAs::Agent | RunAs::User(_)) {
+    if is_required && has_one_account(run_as) {
         return Err(PortGuard::refusal("it runs the jobs of all users under one account"));
     }
     if let Some(cause) = docker.and_then(|it| it.guard_obstacle(work)) {
