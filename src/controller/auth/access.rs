@@ -15,8 +15,7 @@ use drigs_client::api::{
     SubmitRequest, Submitted,
 };
 use drigs_core::model::{
-    BlobKind, Readers, Role, Sort as _, Timestamp, TokenName, UserName, submit_context,
-    text::shorten,
+    BlobKind, Readers, Role, Sort as _, Timestamp, UserName, submit_context, text::shorten,
 };
 
 /// An [`Api`] restricted to one caller. Writes every change to the audit log with the caller, address, action and target.
