@@ -12,7 +12,8 @@ class PlainCluster(MachinesTest):
         ann = self.network.add("ann")
         ann.run("touch", "code")
         ann.drigs("login", "--tls", "off", admin.json("user", "create", "ann")["login"].split()[-1])
-        finished = ann.store_data()
+        ann.drigs("secret", "set", "KEY", input="open sesame")
+        finished = ann.submit("--wait", "--files", "code", "--artifacts", "out", "--", "sh", "-c", "echo weights >out")
         script = "echo started; until [ -e /var/tmp/go ]; do sleep 0.1; done; echo ended"
         running, held = (ann.submit("--files", "code", *flags, "--", "sh", "-c", script) for flags in ([], ["--hold"]))
         ann.wait_for_output(running, "started")
