@@ -129,7 +129,7 @@ async fn add(args: AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let line = join.command_line();
     if !earlier.is_empty() {
         let names = earlier.iter().map(TokenName::as_str).collect::<Vec<_>>().join(" ");
-        session.screen.note(format!("note: the earlier logins of {name} still work, with at most the role {role}; to end them, run `drigs token delete {names}`"));
+        session.screen.note(format!("note: the earlier logins of {name} are still valid, with at most the role {role}; to end them, run `drigs token delete {names}`"));
     }
     if !accounts.is_empty() && role > Role::Viewer {
         session.screen.note(format!("note: the jobs of {name} run under the existing account `{name}` on {}, and can read its files; if that is another person, run `drigs token delete {token_name}` and choose another name", accounts.join(", ")));

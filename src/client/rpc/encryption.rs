@@ -49,6 +49,10 @@ impl<'a> Caller<'a> {
         if let Some(file) = self.ca_file {
             return Tls::for_client(file.to_owned()).context("--tls-ca").map(Some);
         }
+        ensure!(
+            !self.token.is_some_and(pinned_ca::is_truncated),
+            "the token is truncated: copy the whole line that `drigs token create` printed"
+        );
         let pinned = self.pinned();
         if !pinned.is_empty() {
             return Tls::pinned(Pins::given(pinned)).map(Some);
@@ -66,7 +70,7 @@ impl<'a> Caller<'a> {
         const WAYS: &str = "or pass --tls-ca with the CA certificate. If the cluster runs without TLS, pass --tls off or set DRIGS_TLS=off";
         let Some(secret) = secret else {
             bail!(
-                "cannot verify the controllers, because no token or join string names their CA; ask an admin for a new one, {WAYS}"
+                "cannot verify the controllers, because no token or join string names their CA; check that you have copied all of it, ask an admin for a new one, {WAYS}"
             );
         };
         derived_ca::check_secret(secret).map_err(|error| anyhow::anyhow!("{error}, {WAYS}"))?;
@@ -112,7 +116,7 @@ impl<'a> Caller<'a> {
 pub fn ensure_not_plain(data_dir: &Path) -> anyhow::Result<()> {
     ensure!(
         !is_plain(data_dir),
-        "{} belongs to a cluster without TLS, which is now the default. To encrypt the cluster, stop all its controllers and workers, and start each with --tls on (DRIGS_TLS=on). To keep plain text, pass --tls off (DRIGS_TLS=off) to all daemons and clients",
+        "{} was last used without TLS, and beyond loopback DRIGS uses TLS by default. To encrypt the cluster, stop all its controllers and workers, and start each with --tls on (DRIGS_TLS=on). To keep plain text, pass --tls off (DRIGS_TLS=off) to all daemons and clients",
         data_dir.display()
     );
     Ok(())
@@ -168,6 +172,7 @@ mod tests {
             check(None, None, remote, "plain");
             check(on, None, remote, "cannot verify");
             check(off, new, remote, "encrypted");
+            check(None, new.map(|it| &it[..it.len() - 2]), remote, "the token is truncated");
             for token in [SECRET, old, short] {
                 check(off, token, remote, "plain");
             }

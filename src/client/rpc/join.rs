@@ -117,7 +117,7 @@ impl JoinString {
     pub fn loopback_warning(&self) -> Option<String> {
         self.controllers.iter().all(|address| is_local(address)).then(|| {
             format!(
-                "the join string has only loopback addresses ({}), so it works only on the machine where it was created; for other machines, pass --address HOST:PORT to `drigs token create`",
+                "the join string has only loopback addresses ({}), so it works only on the machine where it was created; for other machines, create another with --address HOST:PORT",
                 self.controllers.join(", ")
             )
         })

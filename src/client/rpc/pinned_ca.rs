@@ -66,9 +66,21 @@ pub fn add_to_token(token: &str, fingerprints: &[String]) -> String {
 
 /// Returns the fingerprints that [`add_to_token`] has appended.
 pub fn in_token(token: &str) -> Vec<String> {
-    let tail = TokenName::of(token).and(token.rsplit_once('_')).map_or("", |(_, tail)| tail);
-    let decoded = tail.split('-').skip(1).filter_map(|it| HEXLOWER.decode(it.as_bytes()).ok());
+    let decoded =
+        tail(token).split('-').skip(1).filter_map(|it| HEXLOWER.decode(it.as_bytes()).ok());
     decoded.map(|it| BASE64_URL_SAFE_NO_PAD.encode(it)).collect()
+}
+
+/// Whether a token ends within a fingerprint.
+pub(super) fn is_truncated(token: &str) -> bool {
+    const DIGITS: usize = 64;
+    let mut parts = tail(token).split('-');
+    parts.next().is_some_and(|it| it.len() == DIGITS) && parts.any(|it| it.len() < DIGITS)
+}
+
+/// Returns what follows a token's name: its secret and its fingerprints.
+fn tail(token: &str) -> &str {
+    TokenName::of(token).and(token.rsplit_once('_')).map_or("", |(_, tail)| tail)
 }
 
 impl Pins {

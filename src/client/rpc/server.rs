@@ -182,7 +182,7 @@ async fn encrypted_only(http1: Option<Http1Handler>, request: Call, next: Next) 
     match trust {
         Trust::Encrypted | Trust::Controller => next.run(request).await,
         Trust::Plain => {
-            let message = "this cluster requires TLS: use the cluster secret, or a new token or join string, without --tls off; or pass --tls-ca with the cluster's CA certificate";
+            let message = "this cluster requires TLS: run a new `drigs login` line, or give a new token or the cluster secret; and do not set --tls off";
             let error = ApiError::new(ErrorKind::Denied, message);
             convert::to_status(&error.with_reason(ErrorReason::TlsRequired)).into_http()
         }

@@ -80,7 +80,7 @@ pub(crate) async fn dispatch(
         }
         if matches!(call, Call::ReadLog { .. }) {
             let message = format!(
-                "job {id} belongs to {owner}, and this cluster shows output only to a job's owner and to admins. {}",
+                "job {id} belongs to {owner}, and this cluster shows output only to a job's owner, its readers and admins. {}",
                 remedy(&job, user)
             );
             return Err(ApiError::new(ErrorKind::Denied, message));

@@ -44,6 +44,10 @@ pub(super) fn choose(
     let stays_local = listeners.all(|it| it.ip().to_canonical().is_loopback())
         && peers.values().all(|it| is_local(it));
     let secret = match (setting, secret) {
+        (Some(false), Some(_)) if !stays_local => {
+            tracing::warn!("--tls off: anyone on the network can read the secret, tokens and jobs");
+            return Ok(None);
+        }
         (Some(false), _) | (None, None) => return Ok(None),
         (None, Some(_)) if stays_local => return Ok(None),
         (Some(true), None) => anyhow::bail!("--tls on needs a cluster secret; pass --token-file"),

@@ -74,7 +74,7 @@ async fn peer_routes_require_a_controller_certificate() {
     let (open, serving) = start(services(Arc::new(Fake::default())), load(dir, "own")).await;
     assert_eq!(call(&open, Some(client())).await, Ok(()));
     assert_eq!(call(&open, Some(load(dir, "own"))).await, Ok(()));
-    let plain = "this cluster requires TLS: use the cluster secret, or a new token or join string, without --tls off; or pass --tls-ca with the cluster's CA certificate";
+    let plain = "this cluster requires TLS: run a new `drigs login` line, or give a new token or the cluster secret; and do not set --tls off";
     let required = ApiError::new(ErrorKind::Denied, plain);
     assert_eq!(
         call(&open, None).await,
