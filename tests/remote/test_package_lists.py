@@ -109,7 +109,9 @@ class PackageLists(RealToolsTest):
 
         # Neither another user's list nor that of other requirements is used.
         others = self.cluster.submit("--project", *on(self.worker), *self.flags, *MAIN, token=self.bob)
-        self.assertIn("cannot reach the package index", self.start_failure(others) + self.logs(others))
+        self.start_failure(others)
+        explained = self.cluster.drigs("explain", others, token=self.bob).stdout
+        self.assertIn("cannot reach the package index", explained + self.logs(others))
         self.write({"requirements.txt": "needed>=1"})
         waiting = self.submit("-e", "BUILD_INDEX_TIMEOUT=100s", *MAIN)
         self.wait_for_log(waiting, "trying again for 1m40s")
