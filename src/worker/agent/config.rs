@@ -335,10 +335,7 @@ impl WorkerArgs {
                     .context("--hook-timeout")?,
             },
             data_dir: self.data_dir,
-            join: {
-                ensure_controllers(&join)?;
-                join
-            },
+            join: require_controllers(join, self.join.is_some())?,
         })
     }
 
@@ -413,13 +410,14 @@ fn parse_lifetime(text: &str) -> anyhow::Result<Timestamp> {
     Ok(clock::wall_clock() + length)
 }
 
-fn ensure_controllers(addresses: &[String]) -> anyhow::Result<()> {
+fn require_controllers(addresses: Vec<String>, is_given: bool) -> anyhow::Result<Vec<String>> {
     ensure!(
-        !addresses.is_empty(),
+        is_given,
         "no controllers to join: pass --join HOST:PORT,HOST:PORT or set DRIGS_JOIN \
          (`drigs workers` lists workers, `drigs worker drain|resume|delete NAME` manages one)",
     );
-    Ok(())
+    ensure!(!addresses.is_empty(), "--join is empty; expected HOST:PORT,HOST:PORT");
+    Ok(addresses)
 }
 
 fn parse_label(text: &str) -> anyhow::Result<(String, String)> {

@@ -122,7 +122,7 @@ pub fn pass_name_on(user: &str, at: Timestamp) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns a number that changes whenever an earlier result of [`ensure`] may have become wrong. It does not block.
+/// Returns a number that changes whenever an earlier result of [`ensure()`] may have become wrong. It does not block.
 pub fn generation() -> u64 {
     NAMES_PASSED_ON.load(Ordering::SeqCst)
 }
