@@ -38,7 +38,7 @@ class BackupTests:
         a = self.network.add("gpu2")
         a.shell("ip addr add 10.77.9.1/32 dev lo")
         self.unpack(a, "daily-backup.tar.gz", "/var/tmp")
-        a.start("init", "--restore=/var/tmp/daily", "--address=10.77.9.1", "--yes")
+        a.start("init", "--restore=/var/tmp/daily", "--address=10.77.9.1")
         wait_for("the lost worker to be forgotten", lambda: a.drigs("worker", "delete", "gpu1", "--yes", check=False).returncode == 0)
         self.check_jobs(a)
         a.run("mkdir", ANN["HOME"])

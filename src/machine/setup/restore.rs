@@ -67,16 +67,17 @@ pub async fn rebuild(
         }
     };
     let asked = async {
-        let Some(loss) = loss else { return Ok(()) };
-        confirm(&loss, &silent, args.yes).await?;
+        let Some(loss) = loss else { return Ok(true) };
+        let is_confirmed = confirm(&loss, &silent, args.yes, is_new).await?;
         // The question may have been open for a long time.
-        check_lost(layout, &settings, &state, source.is_some()).await.map(drop)
+        check_lost(layout, &settings, &state, source.is_some()).await.map(|_| is_confirmed)
     };
-    asked.await.or_else(|error| remove(&layout.restoring()).and(Err(error)))?;
+    let is_confirmed = asked.await.or_else(|error| remove(&layout.restoring()).and(Err(error)))?;
     let rebuild = async {
         let current = lineage::known(layout).of(&state.cluster_id);
         let rebuilt_at = wall_clock().max(Timestamp(current.rebuilt_at.0 + 1));
-        let next = Some(Lineage { rebuilt_at, ..Lineage::default() });
+        let next =
+            Some(Lineage { rebuilt_at, is_unconfirmed: !is_confirmed, ..Lineage::default() });
         lineage::store(layout, &KnownLineage { current, next })?;
         remove(&layout.moved())?;
         if args.restore.is_none() {
@@ -131,8 +132,9 @@ async fn survey(layout: &Layout, cluster: &Cluster) -> anyhow::Result<Option<Str
     Ok(has_others.then(|| format!("This machine's copy of the state ends at {last}.")))
 }
 
-/// Shows the loss, and fails unless someone confirms it.
-async fn confirm(loss: &str, silent: &[String], yes: bool) -> anyhow::Result<()> {
+/// Shows the loss, and returns whether someone has confirmed it. Only a new machine goes on without that: it has nothing to
+/// replace, and its cluster gives way if the old one returns.
+async fn confirm(loss: &str, silent: &[String], yes: bool, is_new: bool) -> anyhow::Result<bool> {
     note(format!(
         "{loss} All later jobs, results, secrets, datasets and users will be lost, and logins that were revoked later may work again."
     ));
@@ -143,14 +145,21 @@ async fn confirm(loss: &str, silent: &[String], yes: bool) -> anyhow::Result<()>
         ));
     }
     if yes {
-        return Ok(());
+        return Ok(true);
     }
     let (sender, answer) = oneshot::channel();
     let ask = || drigs_client::prompt::ask("Replace the cluster? Type yes to continue:");
     // The runtime would wait for a blocking task, also after Ctrl-C.
     std::thread::spawn(move || sender.send(ask()));
-    ensure!(answer.await??.eq_ignore_ascii_case("yes"), "nothing was changed");
-    Ok(())
+    let answer = answer.await?;
+    if is_new && answer.is_err() {
+        note(
+            "warning: without --yes, this rebuild is undone if the old cluster returns with data that it lacks; if both were used, `drigs cluster choose` decides",
+        );
+        return Ok(false);
+    }
+    ensure!(answer?.eq_ignore_ascii_case("yes"), "nothing was changed");
+    Ok(true)
 }
 
 async fn new_machine(
