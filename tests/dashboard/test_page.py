@@ -115,6 +115,15 @@ class Page(unittest.TestCase):
         self.page.press("Enter")
         self.page.wait("location.hash === '#/jobs/9998'")
 
+    def test_late_results_do_not_replace_the_next_search(self):
+        self.open("jobs")
+        self.page.run(
+            """const field = document.querySelector('input[type=search]');
+            field.value = 'nothing user:ada'; field.form.requestSubmit(); field.focus(); field.value = '9998'"""
+        )
+        self.page.sees("No matching jobs.")
+        self.assertEqual(self.page.run("document.activeElement.value"), "9998")
+
     def test_keys_lead_through_the_list_and_back(self):
         self.page.press("2")
         self.page.wait("document.querySelectorAll('main tbody tr').length > 2")

@@ -77,8 +77,8 @@ function row(job, tab) {
 const WORD = /^(user|queue):(.*)$/;
 
 /** One field for all: words are looked for in names, `user:ada` and `queue:night` say what they say, a number is a job. */
-function searchForm(tab, { name, user, queue }) {
-  const text = [user && `user:${user}`, queue && `queue:${queue}`, name].filter(Boolean).join(" ");
+function searchForm(tab, filter) {
+  const text = ({ name, user, queue }) => [user && `user:${user}`, queue && `queue:${queue}`, name].filter(Boolean).join(" ");
   return h("form.search", {
     role: "search",
     onsubmit: (event) => {
@@ -86,9 +86,11 @@ function searchForm(tab, { name, user, queue }) {
       const field = event.target.elements.find;
       field.blur();
       location.hash = answer(field.value.trim(), tab);
+      // The results may arrive while the next search is being typed, and must not replace it.
+      field.wanted = text(Object.fromEntries(new URLSearchParams(location.hash.split("?")[1])));
     },
   },
-  h("input", { name: "find", type: "search", value: text, placeholder: "Name, ID, user:ada, queue:night", "aria-label": "Search jobs", "aria-keyshortcuts": "/", autocomplete: "off", spellcheck: "false" }),
+  h("input", { name: "find", type: "search", value: text(filter), placeholder: "Name, ID, user:ada, queue:night", "aria-label": "Search jobs", "aria-keyshortcuts": "/", autocomplete: "off", spellcheck: "false" }),
   h("kbd", { "aria-hidden": "true" }, "/"));
 }
 
