@@ -3,6 +3,7 @@
 
 use std::{
     fs, io,
+    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
     os::unix::{fs::PermissionsExt as _, net::UnixDatagram},
     time::Duration,
 };
@@ -10,10 +11,10 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::attempt_dir::{AttemptDir, DataDir, Exit, Intent};
-use crate::system::clock::BootTime;
+use crate::system::{clock::BootTime, descriptors};
 use drigs_core::model::{AttemptId, Millis, Progress, Results};
 
-/// A message to a shim. All but [`Gang`](Self::Gang) replace a file that the agent could not write.
+/// A message to a shim. All but the last two replace a file that the agent could not write.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToShim {
     Contact(BootTime),
@@ -22,6 +23,8 @@ pub enum ToShim {
     TimeLimit(Option<Millis>),
     /// The agent repeats this message.
     Gang(GangState),
+    /// Comes with the socket of a [suspension](super::suspension).
+    Suspend,
 }
 
 /// The common start of a coordinated attempt, and the progress of all its nodes together.
@@ -65,14 +68,14 @@ impl ShimSocket {
         Ok(ShimSocket(socket))
     }
 
-    /// Returns the next queued message, without waiting.
-    pub fn receive(&self) -> Option<ToShim> {
+    /// Returns the next queued message and its descriptor, without waiting.
+    pub fn receive(&self) -> Option<(ToShim, Option<OwnedFd>)> {
         let mut buffer = [0; 4096];
         loop {
-            let length = self.0.recv(&mut buffer).ok()?;
+            let (length, mut attached) = descriptors::receive(self.0.as_fd(), &mut buffer).ok()?;
             // A message from a newer agent is skipped.
             if let Ok(message) = serde_json::from_slice(&buffer[..length]) {
-                return Some(message);
+                return Some((message, attached.pop()));
             }
         }
     }
@@ -97,10 +100,24 @@ pub fn bind_agent(dir: &DataDir) -> io::Result<UnixDatagram> {
 /// # Errors
 /// The shim does not listen, because it has only just started, has exited or is from an older version; or its queue is full.
 pub fn send_to_shim(dir: &DataDir, attempt: AttemptId, message: &ToShim) -> io::Result<()> {
+    connect(dir, attempt)?.send(&serde_json::to_vec(message)?).map(drop)
+}
+
+/// Sends [`ToShim::Suspend`] with `socket`. Fails as [`send_to_shim`] does.
+pub fn request_suspension(
+    dir: &DataDir,
+    attempt: AttemptId,
+    socket: BorrowedFd<'_>,
+) -> io::Result<()> {
+    let message = serde_json::to_vec(&ToShim::Suspend)?;
+    descriptors::send(connect(dir, attempt)?.as_fd(), &message, socket).map(drop)
+}
+
+fn connect(dir: &DataDir, attempt: AttemptId) -> io::Result<UnixDatagram> {
     let socket = UnixDatagram::unbound()?;
     socket.set_nonblocking(true)?;
-    let path = dir.socket(&format!("attempts/{attempt}/{SHIM_SOCKET}"))?;
-    socket.send_to(&serde_json::to_vec(message)?, path).map(drop)
+    socket.connect(dir.socket(&format!("attempts/{attempt}/{SHIM_SOCKET}"))?)?;
+    Ok(socket)
 }
 
 /// Sends `message` to every shim that listens.

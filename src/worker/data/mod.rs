@@ -17,6 +17,8 @@ pub(crate) mod package_socket;
 pub(crate) mod results;
 pub(crate) mod results_format;
 pub mod room;
+pub(crate) mod scope;
 pub(crate) mod secrets;
 pub mod settings;
+pub mod suspension;
 pub mod symptom;

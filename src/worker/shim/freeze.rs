@@ -1,10 +1,12 @@
 //! Pauses and resumes all of a job's processes: those in its cgroup through the freezer, and the others through SIGSTOP.
+//!
+//! A lease's pause and a snapshot's suspension can overlap. The job continues when both have ended.
 
 use std::collections::BTreeSet;
 
 use rustix::process::Signal;
 
-use super::scope::Scope;
+use crate::data::scope::Scope;
 use crate::system::cgroup::Group;
 use crate::system::clock::BootTime;
 use crate::system::process::{Process, Stat};
@@ -20,51 +22,79 @@ pub struct Freezer {
     traced: BTreeSet<i32>,
     /// When a further process was last suspended.
     pub changed_at: BootTime,
+    is_paused: bool,
+    in_suspension: bool,
 }
 
 impl Freezer {
     /// Pauses whatever part of the job is executing, without waiting for it. Call it repeatedly: processes fork, change their cgroup
     /// and get resumed by others. A process that this one may not signal keeps running.
     pub fn freeze(&mut self, scope: &mut Scope, shim: i32) {
-        if let Some(group) = scope.group.as_ref().filter(|group| group.set_frozen(true).is_ok()) {
-            self.group.get_or_insert_with(|| group.clone());
-        }
+        self.is_paused = true;
+        self.freeze_group(scope);
         let frozen = self.group.iter().flat_map(Group::members).into_set();
         for stat in scope.processes(shim).iter().filter(|it| !frozen.contains(&it.process.pid)) {
-            if self.suspend(stat.process) && !self.suspended.contains(&stat.process) {
-                self.suspended.push(stat.process);
-                self.changed_at = BootTime::now();
-            }
+            self.suspend(stat.process);
         }
     }
 
-    /// Lets the job continue. Returns `false` if a part of it may still be paused, in which case the call must be repeated.
+    /// Ends the pause. Returns `false` if a part of it may still be paused, in which case the call must be repeated.
     pub fn thaw(&mut self) -> bool {
         self.traced
             .retain(|thread| sys::untrace(*thread).is_err() && Stat::read(*thread).is_some());
-        self.group.take_if(|group| group.set_frozen(false).is_ok() || !group.path.exists());
-        // Children go first, so that a shell does not see its command as suspended.
-        self.suspended.drain(..).rev().for_each(|process| drop(process.signal(Signal::CONT)));
-        self.traced.is_empty() && self.group.is_none()
+        self.is_paused = false;
+        self.release();
+        self.traced.is_empty() && (self.group.is_none() || self.in_suspension)
     }
 
-    /// Suspends the threads of `process`, and returns whether one was running.
-    ///
+    /// Begins to freeze the job's cgroup, and returns it if that is possible.
+    pub fn begin_suspension(&mut self, scope: &Scope) -> Option<Group> {
+        self.in_suspension = true;
+        self.freeze_group(scope);
+        self.group.clone()
+    }
+
+    pub fn end_suspension(&mut self) {
+        self.in_suspension = false;
+        self.release();
+    }
+
+    /// Sends SIGSTOP to a running thread of `process`.
+    pub fn stop_thread(&mut self, process: Process, thread: i32) {
+        if sys::stop_thread(process.pid, thread).is_ok() && !self.suspended.contains(&process) {
+            self.suspended.push(process);
+            self.changed_at = BootTime::now();
+        }
+    }
+
+    fn freeze_group(&mut self, scope: &Scope) {
+        if let Some(group) = scope.group.as_ref().filter(|group| group.set_frozen(true).is_ok()) {
+            self.group.get_or_insert_with(|| group.clone());
+        }
+    }
+
+    fn release(&mut self) {
+        if self.is_paused || self.in_suspension {
+            return;
+        }
+        // Children go first, so that a shell does not see its command as suspended.
+        self.suspended.drain(..).rev().for_each(|process| drop(process.signal(Signal::CONT)));
+        self.group.take_if(|group| group.set_frozen(false).is_ok() || !group.path.exists());
+    }
+
     /// Each thread gets its own signal. The kernel passes a signal for the whole process to one thread, and the others would keep
     /// running while that one waits for a hung disk.
-    fn suspend(&mut self, process: Process) -> bool {
-        let mut was_running = false;
+    fn suspend(&mut self, process: Process) {
         for thread in process.threads() {
             if self.traced.contains(&thread) {
                 continue;
             }
             match process.thread(thread).filter(|stat| !stat.zombie) {
                 // Tracing a running thread could block on its `exec`. Where tracing is forbidden, the next call stops it again.
-                Some(stat) if stat.stopped => self.traced.extend(sys::trace(thread).ok()),
-                Some(_) => was_running |= sys::stop_thread(process.pid, thread).is_ok(),
+                Some(stat) if stat.stopped => self.traced.extend(sys::trace(thread, true).ok()),
+                Some(_) => self.stop_thread(process, thread),
                 None => {}
             }
         }
-        was_running
     }
 }

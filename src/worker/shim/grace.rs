@@ -6,10 +6,10 @@ use rustix::process::Signal;
 
 use super::{
     exec::StepListener,
-    scope::Scope,
     stop_signal::{self, Delivery, Sent},
 };
 use crate::data::attempt_dir::{AttemptDir, Launch};
+use crate::data::scope::Scope;
 use crate::system::process::Process;
 use drigs_core::model::{Ending, Millis};
 

@@ -3,6 +3,7 @@
 use std::{
     io,
     os::fd::{AsFd as _, BorrowedFd},
+    os::unix::net::UnixStream,
 };
 
 use crate::data::attempt_dir::{AttemptDir, DataDir, Intent};
@@ -20,6 +21,8 @@ pub struct Inbox {
     has_new_intent: bool,
     time_limit: Option<Option<Millis>>,
     pub gang: Option<GangState>,
+    /// The socket of the latest request to suspend the job, until it is taken.
+    pub suspension: Option<UnixStream>,
 }
 
 impl Inbox {
@@ -34,6 +37,7 @@ impl Inbox {
             has_new_intent: false,
             time_limit: None,
             gang: None,
+            suspension: None,
         }
     }
 
@@ -58,7 +62,9 @@ impl Inbox {
     /// agent made before it recorded that contact.
     pub fn contact(&mut self) -> ContactTimes {
         self.times = self.times.latest(ContactTimes::read(&self.data, &self.boot_id));
-        while let Some(message) = self.socket.as_ref().and_then(control::ShimSocket::receive) {
+        while let Some((message, attached)) =
+            self.socket.as_ref().and_then(control::ShimSocket::receive)
+        {
             match message {
                 ToShim::Contact(at) => self.times.leader = self.times.leader.max(Some(at)),
                 ToShim::Renewal(at) => self.times.renewal = self.times.renewal.max(Some(at)),
@@ -68,6 +74,7 @@ impl Inbox {
                 }
                 ToShim::TimeLimit(limit) => self.time_limit = Some(limit),
                 ToShim::Gang(gang) => self.gang = Some(gang),
+                ToShim::Suspend => self.suspension = attached.map(UnixStream::from),
             }
         }
         self.times

@@ -2,11 +2,8 @@
 
 use std::{io, rc::Rc};
 
-use super::{
-    scope::Scope,
-    watchdog::{Watch, Watchdog},
-};
-use crate::data::{attempt_dir::Launch, contact::ContactTimes};
+use super::watchdog::{Watch, Watchdog};
+use crate::data::{attempt_dir::Launch, contact::ContactTimes, scope::Scope};
 use crate::system::clock::BootTime;
 use drigs_core::model::{LostAfter, Millis};
 

@@ -1,6 +1,6 @@
 //! The shim is a small process that supervises one attempt and is the ancestor of all its processes. It outlives the agent, copies
-//! the job's output, enforces its limits and records its result. Its parent, the watchdog, enforces the lease. Both have one
-//! thread and no async runtime.
+//! the job's output, enforces its limits and records its result. Its parent, the watchdog, enforces the lease and suspends
+//! the job for snapshots. Neither has an async runtime, and the shim has one thread.
 
 pub(super) mod activate;
 pub(crate) mod apptainer;
@@ -11,6 +11,7 @@ pub(super) mod exec;
 mod freeze;
 mod gate;
 mod grace;
+mod halt;
 mod helper;
 mod hook;
 mod inbox;
@@ -26,7 +27,6 @@ pub(crate) mod port;
 mod progress;
 mod results;
 mod reuse;
-mod scope;
 mod scratch;
 pub(super) mod script;
 pub(crate) mod setup;
@@ -38,6 +38,7 @@ mod stop_message;
 mod stop_signal;
 mod stopper;
 mod supervise;
+mod suspender;
 mod tracker;
 mod tree;
 mod watchdog;

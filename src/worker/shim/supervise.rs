@@ -30,6 +30,7 @@ use super::{
     start::{self, StartError},
     stop::StopStep,
     stopper::{Stopper, Target},
+    suspender::Suspender,
     tracker::Tracker,
     tree,
     watchdog::Watchdog,
@@ -38,8 +39,8 @@ use crate::data::attempt_dir::{
     AttemptDir, DataDir, Ended, Launch, StopCause, Tree, Unsynced, create_private, write_line,
 };
 use crate::data::control::{ToAgent, notify_agent};
-use crate::data::secrets;
 use crate::data::settings::{port_guard::PortGuard, setup::SETUP_DONE};
+use crate::data::{secrets, suspension};
 use crate::system::cgroup::Group;
 use crate::system::clock::{BootTime, wall_clock};
 use crate::system::nftables::Table;
@@ -95,6 +96,7 @@ pub struct Shim {
     lease: Lease,
     /// Whether the job was paused at the last check.
     is_paused: bool,
+    suspender: Suspender,
     tracker: Tracker,
     stopper: Stopper,
     /// A signalfd that is readable while a signal is pending.
@@ -161,6 +163,7 @@ impl Shim {
             lost_contact: false,
             lease,
             is_paused: false,
+            suspender: Suspender::new(watchdog.clone()),
             stopper: Stopper::default(),
             signals,
         })
@@ -183,6 +186,7 @@ impl Shim {
             self.members.copy_output();
             let is_ready = self.check_setup(now);
             if !has_children {
+                self.suspender.interrupt();
                 let deadline = self.outcome.shutdown_deadline(&self.data);
                 if deadline.is_some() {
                     self.announce(reuse)?;
@@ -199,10 +203,13 @@ impl Shim {
                 self.announce(reuse)?;
             }
             self.check_contact();
+            self.check_suspension();
             if !self.is_paused {
                 self.track_processes(now);
-                self.exec.accept(proof, &self.dir, &self.launch, self.members.processes());
-                self.steps.accept(proof, &self.launch);
+                if !self.suspender.is_active() {
+                    self.exec.accept(proof, &self.dir, &self.launch, self.members.processes());
+                    self.steps.accept(proof, &self.launch);
+                }
                 self.check_gang(now, is_ready);
                 self.check_limits(now);
                 self.send_results(proof);
@@ -254,8 +261,8 @@ impl Shim {
     /// the next pending signal.
     fn wait_for_signal(&mut self, timeout: Duration) {
         let requests = self.exec.descriptor().into_iter().chain(self.steps.descriptors());
-        let requests = requests.filter(|_| !self.is_paused);
-        let requests = requests.chain(self.inbox.descriptor());
+        let requests = requests.filter(|_| !self.is_paused && !self.suspender.is_active());
+        let requests = requests.chain(self.inbox.descriptor()).chain(self.suspender.descriptor());
         let wakers: Vec<_> = requests.chain([self.signals.as_fd()]).collect();
         self.members.copy_output_until(&wakers, timeout);
         let signal = sys::wait_signal(Duration::ZERO).and_then(Signal::from_named_raw);
@@ -460,6 +467,16 @@ impl Shim {
         }
     }
 
+    /// Notices the end of a suspension, and begins one that the agent has requested.
+    fn check_suspension(&mut self) {
+        self.suspender.check(self.active_at());
+        let Some(agent) = self.inbox.suspension.take() else { return };
+        match self.members.signalled {
+            true => suspension::answer(&agent, Err("the job needs its grace period to stop")),
+            false => self.suspender.begin(&agent),
+        }
+    }
+
     /// Lets the [`Tracker`] look at the job, and tells the agent and the user if the job cannot be paused.
     fn track_processes(&mut self, now: BootTime) {
         let was_known = self.tracker.obstacle.is_some();
@@ -487,8 +504,13 @@ impl Shim {
         );
     }
 
+    fn active_at(&self) -> BootTime {
+        let began = self.started + self.limits.lead_time();
+        self.members.last_output_at().max(self.lease.resumed_at).max(began)
+    }
+
     fn reading(&self, now: BootTime) -> Reading {
-        let active_at = self.members.last_output_at().max(self.lease.resumed_at);
+        let active_at = self.suspender.discount(self.active_at(), now);
         Reading { now, paused_for: self.lease.paused_for, active_at }
     }
 
@@ -537,7 +559,8 @@ impl Shim {
         }
     }
 
-    fn request_checkpoint(&self) {
+    fn request_checkpoint(&mut self) {
+        self.suspender.interrupt();
         let notice = self.launch.checkpoints.as_ref().and_then(|it| it.notice);
         if let Some(signal) = notice.and_then(|it| Signal::from_named_raw(it.signal)) {
             match self.launch.steps.as_ref().is_some_and(|steps| steps.signal_steps) {
@@ -578,6 +601,9 @@ impl Shim {
     }
 
     fn escalate(&mut self, now: BootTime) -> Option<StopStep> {
+        if self.stopper.due().is_some_and(|at| now >= at) {
+            self.suspender.interrupt();
+        }
         let mut job = Target {
             launch: &self.launch,
             dir: &self.dir,

@@ -8,8 +8,8 @@ use rustix::{
     process::{Pid, test_kill_process},
 };
 
-use super::scope::Scope;
 use crate::data::attempt_dir::Launch;
+use crate::data::scope::Scope;
 use crate::system::cgroup::Group;
 use crate::system::clock::BootTime;
 use crate::system::process::Stat;

@@ -1,16 +1,18 @@
 //! The watchdog is the parent process of a shim. It pauses the job when its lease expires, keeps it paused, and kills it if the shim
 //! dies. It must work while the shim is blocked on a hung disk, so it uses only its socket, a timer, `/proc` and cgroup files. It
-//! prints nothing and runs no program.
+//! prints nothing and runs no program. It also [suspends](super::halt) the job for snapshots.
 
 use std::{
     io,
     os::{
         fd::{AsFd as _, BorrowedFd, OwnedFd},
-        unix::net::UnixDatagram,
+        unix::net::{UnixDatagram, UnixStream},
     },
+    sync::Arc,
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use rustix::{
     process::{Pid, Signal, getpid, kill_process, set_child_subreaper, setpgid},
     thread::set_name,
@@ -21,9 +23,11 @@ use rustix::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{freeze::Freezer, scope::Scope, start};
+use super::{freeze::Freezer, halt::Request, start};
+use crate::data::scope::Scope;
 use crate::system::{
     clock::BootTime,
+    descriptors,
     sys::{self, Fork, SingleThreaded},
 };
 use drigs_core::model::Millis;
@@ -80,19 +84,38 @@ impl Watchdog {
         kill_process(self.pid, Signal::CONT)?;
         self.socket.send(&serde_json::to_vec(&watch)?).map(drop)
     }
+
+    /// Has the job suspended for `agent`. Returns a socket that closes when the job continues. Shutting it down causes that.
+    pub fn suspend(&self, agent: &UnixStream) -> io::Result<UnixStream> {
+        let (socket, other_end) = UnixStream::pair()?;
+        kill_process(self.pid, Signal::CONT)?;
+        descriptors::send_all(
+            self.socket.as_fd(),
+            b"suspend",
+            &[agent.as_fd(), other_end.as_fd()],
+        )?;
+        Ok(socket)
+    }
 }
 
 fn run(shim: i32, inbox: &UnixDatagram, timer: &OwnedFd, signals: BorrowedFd<'_>) {
     let mut buffer = vec![0; MAX_MESSAGE_BYTES];
     let mut watch: Option<Watch> = None;
-    let mut freezer = Freezer::default();
+    let freezer = Arc::new(Mutex::new(Freezer::default()));
     loop {
         while sys::wait_signal(Duration::ZERO).is_some() {}
         // A shim that exits has sent its last message before, so the messages are read afterwards.
         let mut is_shim_gone = false;
         sys::reap_all(|pid, _, _| is_shim_gone |= pid == shim);
-        while let Ok(length) = inbox.recv(&mut buffer) {
-            watch = serde_json::from_slice(&buffer[..length]).unwrap_or(watch);
+        while let Ok((length, sockets)) = descriptors::receive(inbox.as_fd(), &mut buffer) {
+            match (<[OwnedFd; 2]>::try_from(sockets), &watch) {
+                (Ok(sockets), Some(Watch { scope, .. })) => {
+                    let [agent, interrupt] = sockets.map(UnixStream::from);
+                    let (scope, freezer) = (scope.clone(), freezer.clone());
+                    Request { scope, shim, freezer, agent, interrupt }.spawn();
+                }
+                _ => watch = serde_json::from_slice(&buffer[..length]).unwrap_or(watch),
+            }
         }
         if is_shim_gone {
             return watch.map_or((), |mut watch| watch.scope.kill(shim));
@@ -100,11 +123,12 @@ fn run(shim: i32, inbox: &UnixDatagram, timer: &OwnedFd, signals: BorrowedFd<'_>
         let now = BootTime::now();
         let wake_at = match &mut watch {
             Some(Watch { scope, pause_at: Some(at) }) if now >= *at => {
+                let mut freezer = freezer.lock();
                 freezer.freeze(scope, shim);
                 let delay = now.since(freezer.changed_at).clamp(Millis(1), RECHECK_INTERVAL);
                 Some(now + delay)
             }
-            _ if !freezer.thaw() => Some(now + RECHECK_INTERVAL),
+            _ if !freezer.lock().thaw() => Some(now + RECHECK_INTERVAL),
             watch => watch.as_ref().and_then(|watch| watch.pause_at),
         };
         let timeout = set_timer(timer, wake_at).map_or(RECHECK_INTERVAL, |()| Millis(u64::MAX));

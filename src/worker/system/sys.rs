@@ -450,9 +450,10 @@ pub fn stop_thread(pid: i32, thread: i32) -> io::Result<()> {
     check(unsafe { libc::syscall(libc::SYS_tgkill, pid, thread, libc::SIGSTOP) } as i32).map(drop)
 }
 
-/// Traces `thread`, and so keeps it stopped until [`untrace`]. The kernel kills it if this process exits first. Returns `thread`.
-pub fn trace(thread: i32) -> io::Result<i32> {
-    ptrace(libc::PTRACE_SEIZE.into(), thread, libc::PTRACE_O_EXITKILL)?;
+/// Traces `thread`, and so keeps it stopped until [`untrace`]. If the calling thread exits first, the kernel releases it, or with
+/// `kills` kills it. Returns `thread`.
+pub fn trace(thread: i32, kills: bool) -> io::Result<i32> {
+    ptrace(libc::PTRACE_SEIZE.into(), thread, if kills { libc::PTRACE_O_EXITKILL } else { 0 })?;
     // The thread may have been resumed just before. This fails only if it has exited.
     let _ = ptrace(libc::PTRACE_INTERRUPT.into(), thread, 0);
     Ok(thread)
@@ -460,7 +461,14 @@ pub fn trace(thread: i32) -> io::Result<i32> {
 
 /// Stops tracing `thread`. Fails while the thread has not stopped yet.
 pub fn untrace(thread: i32) -> io::Result<()> {
-    ptrace(libc::PTRACE_DETACH.into(), thread, 0)
+    // SAFETY: a siginfo_t is plain numbers, for which zeroes are valid.
+    let mut info: libc::siginfo_t = unsafe { mem::zeroed() };
+    let (request, pid) = (i64::from(libc::PTRACE_GETSIGINFO), libc::c_long::from(thread));
+    // SAFETY: the request writes one siginfo_t.
+    check(unsafe { libc::syscall(libc::SYS_ptrace, request, pid, 0_usize, &raw mut info) } as i32)?;
+    // A thread that has stopped to receive a signal gets only the one that is passed here.
+    let signal = if info.si_code >> 8 == libc::PTRACE_EVENT_STOP { 0 } else { info.si_signo };
+    ptrace(libc::PTRACE_DETACH.into(), thread, signal)
 }
 
 fn ptrace(request: i64, thread: i32, data: i32) -> io::Result<()> {

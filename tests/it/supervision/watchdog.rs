@@ -1,4 +1,4 @@
-//! Pausing and killing jobs on a machine that is partly broken.
+//! Pausing and killing jobs on a machine that is partly broken, and suspending them for snapshots.
 
 use std::{fs, path::PathBuf, time::Duration};
 
@@ -7,6 +7,7 @@ use drigs_worker::{
     data::{
         attempt_dir::{DataDir, Ended, Launch, StopCause},
         contact::Contact,
+        suspension::{self, Suspension},
     },
     system::{
         cgroup::Kind,
@@ -263,4 +264,114 @@ async fn contact_stops_and_results_get_through_on_a_read_only_disk() {
     // The first shim would keep trying to write its result.
     let dir = agent.supervisor.dir().attempt(attempt(1));
     kill(dir.claimed().unwrap().unwrap().0.shim.unwrap());
+}
+
+#[tokio::test]
+async fn a_suspension_holds_the_whole_job_until_it_ends_or_is_dropped() {
+    for kind in [None, Some(Kind::Unified), Some(Kind::Freezer)] {
+        let root = TempDir::new().unwrap();
+        let cgroups = kind.and_then(|kind| TestCgroups::of_kind(kind, root.path()));
+        let mut agent = Agent::open(root.path()).await;
+        let mut job = Ticker::new(1, r#"(setsid bash -c "$TICKER" &); exec bash -c "$TICKER""#);
+        job.launch.run_lease = None;
+        cgroups.iter().for_each(|it| job.launch = it.groups.confine(job.launch.clone()));
+        job.start(&mut agent).await;
+        let data = agent.supervisor.dir().clone();
+        for ends in [true, false] {
+            let held = Suspension::begin(&data, attempt(1)).unwrap();
+            job.assert_silent(job.count());
+            let found = suspension::processes(&agent.dir(1)).unwrap();
+            assert!(processes_of(&job.launch).iter().all(|it| found.contains(it)), "{kind:?}");
+            if ends {
+                held.end().unwrap()
+            } else {
+                drop(held)
+            }
+            job.wait_for_tick(|| ());
+        }
+
+        let held = Suspension::begin(&data, attempt(1)).unwrap();
+        agent.stop(1, intent(60_000)).await;
+        assert_eq!(agent.ended(1).await.ended, Ended::Signal(15), "{kind:?}");
+        assert!(held.end().unwrap_err().to_string().contains("must stop"));
+        Suspension::begin(&data, attempt(1)).unwrap().end().unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_job_without_a_cgroup_does_not_notice_suspensions() {
+    let root = TempDir::new().unwrap();
+    let mut agent = Agent::open(root.path()).await;
+    let program = "import os, signal, subprocess, threading
+signal.signal(signal.SIGCONT, lambda *_: print('continued'))
+stopped = subprocess.Popen(['sh', '-c', 'kill -STOP $$; echo resumed'])
+os.waitpid(stopped.pid, os.WUNTRACED)
+def work():
+    while not os.path.exists(os.environ['TICKS'] + '.done'):
+        child = subprocess.Popen(['bash', '-c', 'set -m; echo | cat >>$TICKS'])
+        assert os.waitpid(child.pid, os.WUNTRACED | os.WCONTINUED)[1] == 0
+threads = [threading.Thread(target=work) for _ in range(2)]
+[it.start() for it in threads], [it.join() for it in threads]
+stopped.kill()";
+    let mut job = Ticker::new(1, r#"exec python3 -W ignore -c "$PROGRAM""#);
+    job.launch.run_lease = None;
+    job.launch.env.insert("PROGRAM".into(), program.into());
+    job.launch.env.insert("PATH".into(), std::env::var("PATH").unwrap());
+    job.start(&mut agent).await;
+    for _ in 0..200 {
+        let held = Suspension::begin(agent.supervisor.dir(), attempt(1)).unwrap();
+        let ticks = job.count();
+        std::thread::sleep(Duration::from_millis(3));
+        assert_eq!(job.count(), ticks);
+        held.end().unwrap();
+    }
+    fs::write(job.ticks.with_extension("done"), "").unwrap();
+    assert_eq!((agent.ended(1).await.ended, agent.output(1)), (Ended::Exit(0), String::new()));
+}
+
+#[tokio::test]
+async fn a_suspension_and_a_pause_do_not_end_each_other() {
+    for kind in [None, Some(Kind::Unified), Some(Kind::Freezer)] {
+        let root = TempDir::new().unwrap();
+        let cgroups = kind.and_then(|kind| TestCgroups::of_kind(kind, root.path()));
+        let mut agent = Agent::open(root.path()).await;
+        let mut job = Ticker::new(1, r#"bash -c "$TICKER""#);
+        cgroups.iter().for_each(|it| job.launch = it.groups.confine(job.launch.clone()));
+        job.start(&mut agent).await;
+        let data = agent.supervisor.dir().clone();
+        let held = Suspension::begin(&data, attempt(1)).unwrap();
+        let ticks = job.count();
+        wait_until("the lease has expired", || agent.output(1).contains("job paused"));
+        held.end().unwrap();
+        job.assert_silent(ticks);
+
+        let (held, mut contact) = (Suspension::begin(&data, attempt(1)).unwrap(), contact(&data));
+        wait_until("the pause has ended", || {
+            contact.record(BootTime::now()).unwrap();
+            agent.output(1).contains("job resumed")
+        });
+        job.assert_silent(ticks);
+        held.end().unwrap();
+        job.wait_for_tick(|| contact.record(BootTime::now()).unwrap());
+        agent.stop(1, intent(0)).await;
+        agent.ended(1).await;
+    }
+}
+
+#[tokio::test]
+async fn a_suspension_is_no_stall_and_hides_none() {
+    let root = TempDir::new().unwrap();
+    let mut agent = Agent::open(root.path()).await;
+    let mut job = Ticker::new(1, r#"bash -c "$TICKER""#);
+    (job.launch.run_lease, job.launch.stall_after) = (None, Some(Millis(3000)));
+    job.start(&mut agent).await;
+    let data = agent.supervisor.dir().clone();
+    let held = Suspension::begin(&data, attempt(1)).unwrap();
+    std::thread::sleep(Duration::from_millis(3500));
+    held.end().unwrap();
+    wait_until("the job is stopped", || {
+        drop(Suspension::begin(&data, attempt(1)));
+        data.attempt(attempt(1)).exit().is_some()
+    });
+    assert_eq!(agent.ended(1).await.stopped.unwrap().cause, StopCause::Stall);
 }

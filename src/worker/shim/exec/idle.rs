@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Signal, getppid};
 
 use crate::data::attempt_dir::Launch;
-use crate::shim::scope::Scope;
+use crate::data::scope::Scope;
 use crate::system::process::{self, Process, Stat};
 use crate::system::sys;
 use drigs_core::model::Sort as _;
@@ -57,6 +57,9 @@ impl IdleTimer {
         if now < self.next_check() {
             return false;
         }
+        // A check is late by the time for which the job, with this process, was suspended.
+        let delay = now - self.next_check();
+        (self.used_at, self.checked_at) = (now.min(self.used_at + delay), self.checked_at + delay);
         let processes = self.processes();
         let cpu_ticks: u64 = processes.iter().map(|(_, activity)| activity.cpu_ticks).sum();
         let cpu = cpu_ticks.saturating_sub(self.cpu_ticks) as f64 / sys::ticks_per_second() as f64;

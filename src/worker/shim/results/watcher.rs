@@ -20,8 +20,9 @@ use crate::data::curves::{
     log::Writer,
     summary::Summary,
 };
+use crate::data::scope::Scope;
 use crate::data::{results_format::fit, settings::setup::JobDirs};
-use crate::shim::{helper::Helper, mask::Masker, scope::Scope};
+use crate::shim::{helper::Helper, mask::Masker};
 use crate::system::{
     account::switch_user,
     clock::thread_cpu_time,

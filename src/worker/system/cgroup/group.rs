@@ -177,6 +177,16 @@ impl Group {
         fs::write(self.path.join(file), value).map_err(|error| self.with_path(&error))
     }
 
+    /// Whether freezing has reached all processes in the cgroup.
+    pub(crate) fn is_frozen(&self) -> bool {
+        let read = |name| fs::read_to_string(self.path.join(name)).unwrap_or_default();
+        match self.kind {
+            Kind::Unified => read("cgroup.events").contains("frozen 1"),
+            Kind::Freezer => read("freezer.state").trim() == "FROZEN",
+            Kind::Limits => false,
+        }
+    }
+
     /// Sends SIGKILL to all processes in the cgroup. Where the kernel allows it, no process can escape by forking.
     pub fn kill(&self) {
         match self.kind {
@@ -189,11 +199,7 @@ impl Group {
             Kind::Freezer => {
                 // A frozen process cannot fork, and handles SIGKILL when it is thawed.
                 let _ = self.set_frozen(true);
-                let is_frozen = || {
-                    let state = fs::read_to_string(self.path.join("freezer.state"));
-                    state.is_ok_and(|state| state.trim() == "FROZEN")
-                };
-                for _ in (0..MAX_POLLS).take_while(|_| !is_frozen()) {
+                for _ in (0..MAX_POLLS).take_while(|_| !self.is_frozen()) {
                     std::thread::sleep(POLL_INTERVAL);
                 }
                 self.kill_each();

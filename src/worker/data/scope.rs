@@ -5,14 +5,14 @@ use std::{fs, path::PathBuf, time::Duration};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
-use crate::data::attempt_dir::Launch;
+use super::attempt_dir::Launch;
 use crate::system::cgroup::Group;
 use crate::system::env::NONCE;
 use crate::system::process::{self, Process, Stat};
 use drigs_client::proc;
 
 /// What identifies a job's processes: they descend from its shim, or are in its cgroup or its container.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Scope {
     /// The cgroup that can freeze and kill the job.
     pub group: Option<Group>,
