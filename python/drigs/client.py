@@ -653,7 +653,9 @@ class Client:
                 except NotFound:
                     return []
 
-            kept = extract(response, Path(directory), name, None if overwrite or upload == "none" else edits)
+            keep = None if overwrite or upload == "none" else edits
+            # An upload records only which files are executable.
+            kept = extract(response, Path(directory), name, keep, has_modes=selection.get("kind") != "code")
         if kept:
             cause = "is just its unchanged upload" if upload == "stored" else "may be just its upload, which cannot be read"
             names = ", ".join(repr(it.as_posix()) for it in kept)

@@ -10,7 +10,6 @@ import itertools
 import json
 import os
 import re
-import shutil
 import ssl
 import sys
 import tarfile
@@ -18,6 +17,7 @@ import tempfile
 import warnings
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from decimal import Decimal
 from pathlib import Path
 from typing import IO, BinaryIO
 
@@ -25,6 +25,8 @@ from drigs.errors import DrigsError, Unreachable
 
 #: Matches a name that Windows would reject, change, or take for a device. See "Naming Files, Paths, and Namespaces" in its manual.
 NOT_ON_WINDOWS = re.compile(r'[<>:"\\|?*\x00-\x1f]|[ .]\Z|\A(CON|PRN|AUX|NUL|CONIN\$|CONOUT\$|(COM|LPT)[1-9¹²³]) *(\.|\Z)', re.IGNORECASE)
+#: An aligned block of zeros, which becomes a hole.
+ZEROS = bytes(4096)
 
 
 @dataclass(frozen=True)
@@ -50,10 +52,16 @@ def reporting_interruption() -> Iterator[None]:
 
 
 def extract(
-    stream: BinaryIO, directory: Path, warnings_file: str | None = None, keep: Callable[[Path, list[Path]], list[Path]] | None = None
+    stream: BinaryIO,
+    directory: Path,
+    warnings_file: str | None = None,
+    keep: Callable[[Path, list[Path]], list[Path]] | None = None,
+    has_modes: bool = False,
 ) -> list[Path]:
     """Merges a tar stream into `directory`. No existing file changes until the whole stream has arrived.
 
+    New entries get their member's permissions if the stream `has_modes`, and otherwise the umask's. Existing directories keep their
+    permissions, and replaced files those for reading and writing.
     The member named `warnings_file` is not extracted. It lists what the archive omits.
     `keep` gets the directory with the extracted files, and the names of those that would replace different ones. It chooses the names
     at which the existing files stay, and those are returned.
@@ -63,7 +71,8 @@ def extract(
         with reporting_interruption():
             with tarfile.open(fileobj=stream, mode="r|") as archive:
                 for member in archive:
-                    _write(archive, member, Path(temporary))
+                    _write(archive, member, Path(temporary), has_modes)
+                members = {directory / it.name: it for it in archive if it.name != warnings_file}
             # `tarfile` accepts an archive that is cut between two members, but HTTP does not.
             stream.read()
         if warnings_file and (listed := Path(temporary, warnings_file)).exists():
@@ -76,6 +85,7 @@ def extract(
             kept = keep(Path(temporary), different)
         for name in kept:
             del moves[name]
+        added = [it for it in members if not os.path.lexists(it)]
         for source, target in moves.values():
             if target.is_file() and not source.is_symlink():
                 # Windows syncs only a file that is open for writing.
@@ -85,6 +95,13 @@ def extract(
                 old_mode = target.stat().st_mode
                 source.chmod(old_mode & 0o666 | source.stat().st_mode & 0o111 & old_mode >> 2)
             source.replace(target)
+    # A directory comes after its contents, which its mode may put out of reach.
+    for path in sorted(added, reverse=True):
+        if _is_directory(path):
+            _set_time(path, members[path])
+        if has_modes and sys.platform != "win32" and not path.is_symlink():
+            # A directory keeps the setgid bit that it has inherited here.
+            path.chmod(members[path].mode & 0o777 | path.stat().st_mode & 0o2000)
     return kept
 
 
@@ -129,7 +146,7 @@ def _digest(contents: IO[bytes]) -> bytes:
     return digest.digest()
 
 
-def _write(archive: tarfile.TarFile, member: tarfile.TarInfo, root: Path) -> None:
+def _write(archive: tarfile.TarFile, member: tarfile.TarInfo, root: Path, has_modes: bool) -> None:
     if sys.platform == "win32" and any(NOT_ON_WINDOWS.search(it) for it in member.name.split("/") if it != "."):
         raise DrigsError(f"{member.name!r} is not a valid file name on Windows; get the file with read_artifact()")
     name = Path(member.name)
@@ -139,16 +156,38 @@ def _write(archive: tarfile.TarFile, member: tarfile.TarInfo, root: Path) -> Non
     path.parent.mkdir(parents=True, exist_ok=True)
     if not member.isdir() and os.path.lexists(path) and path.name not in os.listdir(path.parent):
         raise DrigsError(f"{member.name!r} and another file have the same name on this disk, which ignores case; use read_artifact()")
+    mode = member.mode & 0o777 if has_modes else 0o777 if member.isdir() or member.mode & 0o100 else 0o666
     if member.isdir():
-        path.mkdir(exist_ok=True)
+        path.mkdir(mode | 0o700, exist_ok=True)
     elif member.issym() and _stays_inside(name, Path(member.linkname)):
         _link(path, member)
+        if os.utime in os.supports_follow_symlinks:
+            _set_time(path, member, follow_symlinks=False)
     elif member.isfile() and (contents := archive.extractfile(member)):
-        mode = 0o777 if member.mode & 0o100 else 0o666
-        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-            shutil.copyfileobj(contents, file)
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode | 0o600), "wb") as file:
+            _copy_with_holes(contents, file)
+        _set_time(path, member)
     else:
         raise DrigsError(f"refusing to extract {member.name!r}, which is a special file or a link that points outside the target directory")
+
+
+def _copy_with_holes(contents: IO[bytes], file: BinaryIO) -> None:
+    while piece := contents.read(1 << 20):
+        if ZEROS not in piece:
+            file.write(piece)
+            continue
+        for start in range(0, len(piece), len(ZEROS)):
+            if piece.startswith(ZEROS, start):
+                file.seek(len(ZEROS), os.SEEK_CUR)
+            else:
+                file.write(piece[start : start + len(ZEROS)])
+    file.truncate()
+
+
+def _set_time(path: Path, member: tarfile.TarInfo, follow_symlinks: bool = True) -> None:
+    # `member.mtime` is a float, which has too few digits for nanoseconds.
+    time = int(Decimal(member.pax_headers.get("mtime", member.mtime)).scaleb(9))
+    os.utime(path, ns=(time, time), follow_symlinks=follow_symlinks)
 
 
 def _link(path: Path, member: tarfile.TarInfo) -> None:

@@ -46,6 +46,28 @@ class Transfers(unittest.TestCase):
                 self.assertEqual((os.listdir(root), sorted(os.listdir(dest))), (["dest"], ["keep", "up"]))
                 self.assertEqual((dest / "keep").read_text(), "old")
 
+    def test_a_download_keeps_times_modes_holes_and_empty_directories(self) -> None:
+        sparse = bytes(1 << 20) + b"x" + bytes(3 << 20)
+        modes = {"empty": 0o770, "sealed": 0o500, "sealed/key": 0o400, "setuid": 0o4775, "sparse": 0o666, "private": 0o666}
+        stream = io.BytesIO()
+        with tarfile.open(fileobj=stream, mode="w") as archive:
+            for name, mode in modes.items():
+                header = tarfile.TarInfo(name)
+                header.type = tarfile.DIRTYPE if name in ("empty", "sealed") else tarfile.REGTYPE
+                header.mode, header.size, header.pax_headers = mode, len(sparse) * (name == "sparse"), {"mtime": "1600000000.123456789"}
+                archive.addfile(header, io.BytesIO(sparse))
+        self.addCleanup(os.umask, os.umask(0o027))
+        without_modes = {"empty": 0o750, "sealed": 0o750, "sealed/key": 0o640, "setuid": 0o750, "sparse": 0o640}
+        for has_modes, expected in (True, modes | {"setuid": 0o775}), (False, without_modes):
+            with tempfile.TemporaryDirectory() as root:
+                Path(root, "private").touch(0o600)
+                extract(io.BytesIO(stream.getvalue()), Path(root), has_modes=has_modes)
+                found = {name: Path(root, name).stat() for name in modes}
+                self.assertEqual({name: it.st_mode & 0o7777 for name, it in found.items()}, expected | {"private": 0o600})
+                self.assertEqual({it.st_mtime_ns for it in found.values()}, {1_600_000_000_123_456_789})
+                self.assertEqual(Path(root, "sparse").read_bytes(), sparse)
+                self.assertLess(found["sparse"].st_blocks * 512, 1 << 20)
+
     def test_ignored_files_and_venvs_are_left_out(self) -> None:
         with tempfile.TemporaryDirectory() as root:
             for name in ".env a.pyc best.pt data/x last.pt src/data/x src/logs/x venv/pyvenv.cfg".split():
