@@ -20,13 +20,13 @@ def contents(name, version, size):
 
 
 def verify(directory):
-    """Returns the version of each file. That of a log is its number of lines."""
+    """Returns the version of each file. That of a file that stays open is its number of lines."""
     versions = {}
     for path in directory.rglob("*"):
         name = str(path.relative_to(directory))
         if path.is_file() and not name.startswith(".drigs-"):
             data = path.read_bytes()
-            if path.suffix == ".log":
+            if path.suffix in (".log", ".h5", ".db"):
                 versions[name] = data.count(b"\n")
                 assert data == b"line\n" * versions[name], f"{name} is no prefix"
             else:
@@ -65,14 +65,14 @@ def main(case):
     below = top / case["below"]
     below.mkdir(exist_ok=True)
     out.mkdir(exist_ok=True)
-    log, kept = ((below / name).open(mode, buffering=0) for name, mode in (("train.log", "ab"), (case["open"], "wb")))
+    kept, log = os.open(below / case["open"], os.O_WRONLY | os.O_CREAT, 0o666), (below / "train.log").open("ab", buffering=0)
     for version in itertools.count(attempt * 10_000):
+        # The file that is open without O_APPEND has the lines of the log, or one more.
+        os.pwrite(kept, b"line\n", log.tell())
         log.write(b"line\n")
-        kept.write(b"unfinished")
         save(out, case["artifact"], "best.pt", version, 1000)
         save(below, case["style"], case["name"], version, case["size"])
         if attempt == case["attempts"]:
-            write(Path(kept.name), version, 100)
             return print("left", json.dumps([verify(top), verify(out)]))
         time.sleep(case["pause"])
 

@@ -1,7 +1,7 @@
 """The promises of checkpoint sync, with generated writers, link speeds and kills. DRIGS_TEST_SEED selects them.
 
-Every restored file is a version that the job wrote whole, or a prefix of an appended one. A finished save is stored within BOUND. A
-success stores everything.
+Every restored file is a version that the job wrote whole, or a prefix of an open one, and all are of one instant. A finished save is stored
+within BOUND. A success stores everything.
 """
 
 import json
@@ -51,6 +51,13 @@ class CheckpointProperties(ClusterTest):
             self.cluster.drigs("cp", *flags, f"{job}:{path}", f"{directory}/copy", check=False)
             return verify(Path(directory, "copy"))
 
+    def assert_one_instant(self, versions, case):
+        best, last = newest(versions, "best.pt"), newest(versions, case["name"])
+        # The artifact is saved first, and each attempt starts at a round version.
+        self.assertTrue(best - last in (0, 1) or (best > last and best % 10_000 == 0), (versions, case))
+        if case["open"] != os.devnull:
+            self.assertIn(newest(versions, case["open"]) - newest(versions, "train.log"), (0, 1), (versions, case))
+
     def report(self, job, attempt, pattern):
         def find():
             output = self.cluster.drigs("logs", job, "--attempt", attempt, check=False).stdout
@@ -73,6 +80,7 @@ class CheckpointProperties(ClusterTest):
                 (restored, artifacts), pid = self.report(job, attempt, r"^restored (.*) pid (\d+)$")
                 self.assertGreaterEqual(newest(restored, case["name"]), known[job], case)
                 self.assertEqual("best.pt" in artifacts, attempt > 1, case)
+                self.assert_one_instant(restored | artifacts, case)
                 pids.append(pid)
             if not kill:
                 break
@@ -85,9 +93,6 @@ class CheckpointProperties(ClusterTest):
                     self.assertGreaterEqual(version, known[job], case)
                     known[job] = version
             print(f"attempt {attempt}: all stored after {time.monotonic() - began:.0f} s; then {kill}", flush=True)
-            # The first snapshot lacks an artifact that was open at that moment.
-            for job in self.cases:
-                wait_for(f"the artifact of job {job}", lambda job=job: self.stored(job, ".drigs-artifacts", "--checkpoint"), 2 * BOUND, 3)
             time.sleep(rng.uniform(0, 7))
             self.interrupt(kill, pids, rng)
         for job, case in self.cases.items():
