@@ -32,14 +32,19 @@ HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 class HistoryTest(unittest.TestCase):
     def check_seeds(self, seeds):
-        if chosen := os.environ.get("DRIGS_TEST_SEEDS"):
-            ranges = (it.split("-") for it in chosen.split(","))
-            seeds = [seed for it in ranges for seed in range(int(it[0]), int(it[-1]) + 1)]
+        seeds = chosen_seeds(seeds)
         batches = [seeds[it : it + HISTORIES_PER_LAB] for it in range(0, len(seeds), HISTORIES_PER_LAB)]
         with ThreadPoolExecutor(LABS) as pool:
             failed = [str(seed) for batch in pool.map(run_batch, batches) for seed in batch]
         if failed:
             self.fail(f"{len(failed)} of {len(seeds)} histories failed; repeat them with DRIGS_TEST_SEEDS={','.join(failed)}")
+
+
+def chosen_seeds(default):
+    if not (chosen := os.environ.get("DRIGS_TEST_SEEDS")):
+        return default
+    ranges = (it.split("-") for it in chosen.split(","))
+    return [seed for it in ranges for seed in range(int(it[0]), int(it[-1]) + 1)]
 
 
 def run_batch(seeds):

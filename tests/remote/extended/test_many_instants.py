@@ -1,0 +1,8 @@
+"""In 200 generated histories of programs that never rest, each snapshot is a state that the directory really had."""
+
+from instants.lab import InstantTest
+
+
+class ManyInstants(InstantTest):
+    def test_each_snapshot_is_a_state_of_the_run_by_hand(self):
+        self.check_seeds(range(1, 201), pause=0.2)
