@@ -193,6 +193,7 @@ class Client:
         strict: bool = False,
         idempotency_key: str | None = None,
         resume: bool = False,
+        from_snapshot: bool = False,
         attempt: int | None = None,
         prefer_upload: bool = False,
         **changes: Any,
@@ -200,8 +201,9 @@ class Client:
         """Submits a job or task again with the same files, versions and settings, and returns the new job's id.
 
         `changes` and `extra` are the settings of `submit`, except `export`. `project=True` uploads the current directory in place of
-        the original files. With `resume`, the new job continues from the files that the original has written. `attempt` then chooses
-        among several attempts, and `prefer_upload` takes your version of a file that the original has changed too.
+        the original files. With `resume`, the new job waits for the original's end, and continues from its files. `from_snapshot` then
+        starts it now from the present snapshot, `attempt` chooses among several attempts, and `prefer_upload` takes your version of a
+        file that the original has changed too.
         """
         # A retry by name would find the new job.
         path = _path(self._id(job), "rerun")
@@ -216,7 +218,7 @@ class Client:
         if self._is_laptop:
             laptop.check_settings(changed)
         files = with_project(files, changed) if changed.get("project") else files
-        query = {"resume": resume or None, "attempt": attempt, "prefer_upload": prefer_upload or None}
+        query = {"resume": resume or None, "from_snapshot": from_snapshot or None, "attempt": attempt, "prefer_upload": prefer_upload or None}
         return self._send(path, changed, files, strict, idempotency_key, **query)
 
     def submit_many(
@@ -508,8 +510,9 @@ class Client:
     def update(self, job: str | Job, **settings: str | float | datetime | timedelta | Sequence[str]) -> None:
         """Changes the settings of an unfinished job, like `drigs update`: `update(job, time_limit="8h")`.
 
-        `time_limit`, `priority`, `max_running` and `exclude` can change while the job runs. `queue`, `depends_on`, `begin`, `cpus`,
-        `memory`, `gpus`, `gpus_per_node`, `gpu_memory`, `gpu_sharing`, `min_compute_capability` and `nodes` can change while it waits.
+        `time_limit`, `priority`, `max_running`, `exclude` and `resumable=True` also apply to a running job. `queue`, `depends_on`,
+        `begin`, `cpus`, `memory`, `gpus`, `gpus_per_node`, `gpu_memory`, `gpu_sharing`, `min_compute_capability` and `nodes` can change
+        while it waits.
         """
         body = with_ids(with_time_texts(settings), self._id)
         for warning in self._json("PATCH", _path(job), body=body, query=_owner_query(job)).get("warnings", ()):

@@ -53,7 +53,9 @@
 /// - 31: a job can name the log that has its results.
 /// - 32: fields of an attempt's ending, and no longer its message, say that its directory was unavailable or its grace period ended.
 /// - 33: jobs are private by default, a personal worker takes only its owner's jobs, and rights follow a user's present role.
-pub const FEATURE_LEVEL: u32 = 33;
+/// - 34: a job can become resumable. A resume waits for the original's end, and a snapshot says whether it is final. A job records
+///   that a snapshot did not fit, and which of its inputs are output files. A resumable task returns to its last worker.
+pub const FEATURE_LEVEL: u32 = 34;
 
 /// The lowest feature level at which a cluster serves: that of the previous release. A leader raises an older cluster to it first.
 /// Only the code that replays stored log entries or reads stored rows looks at lower levels.
@@ -161,3 +163,5 @@ pub const EXISTING_LABS: u32 = 30;
 pub const ENDING_FIELDS: u32 = 32;
 /// First feature level with the rules for privacy that [`FEATURE_LEVEL`] lists.
 pub const PRIVACY_LEVEL: u32 = 33;
+/// First feature level with the rules for snapshots and inputs that [`FEATURE_LEVEL`] lists.
+pub const SNAPSHOTS_LEVEL: u32 = 34;

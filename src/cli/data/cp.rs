@@ -146,8 +146,11 @@ async fn copy_finished(
             let filter = StoredFilter { job, kind, task: None, attempt: None, node: None };
             StoredFiles::find(session.api, filter, session.consistency).await?
         }
-        None if !args.stored.checkpoint && has_only_snapshot(target, session).await => {
-            StoredArgs { checkpoint: true, ..args.stored }.find(target, session).await?
+        None if !args.stored.checkpoint => {
+            match final_snapshot(target, args.stored, session).await? {
+                Some(snapshot) => snapshot,
+                None => args.stored.find(target, session).await?,
+            }
         }
         _ => args.stored.find(target, session).await?,
     };
@@ -218,13 +221,23 @@ async fn other_owner(job: JobId, session: &Session<'_>) -> Result<Option<UserNam
     Ok(Some(detail.job.user).filter(|owner| !user.may_act_as(owner)))
 }
 
-/// Whether the job has completed on several nodes, and its snapshot stands for artifacts. Only that has what one node has renamed or
-/// deleted of the others' files.
-async fn has_only_snapshot(target: TargetRef, session: &Session<'_>) -> bool {
-    session.api.job(target.job(), session.consistency).await.is_ok_and(|it| {
+/// Returns the final snapshot of a job that has completed on several nodes, if that stands for its artifacts. Only the snapshot has
+/// what one node has renamed or deleted of the others' files.
+async fn final_snapshot(
+    target: TargetRef,
+    args: StoredArgs,
+    session: &Session<'_>,
+) -> blob::Result<Option<StoredFiles>> {
+    let applies = session.api.job(target.job(), session.consistency).await.is_ok_and(|it| {
         let (remote, has_completed) = (it.spec.remote(), it.job.status == TaskState::Completed);
         remote.resumable && remote.artifacts.is_empty() && it.spec.nodes() > 1 && has_completed
-    })
+    });
+    if !applies {
+        return Ok(None);
+    }
+    let found = StoredArgs { checkpoint: true, ..args }.find(target, session).await?;
+    let count = found.tasks().count();
+    Ok(found.only_complete().filter(|it| it.tasks().count() == count))
 }
 
 /// Returns the target's stored output files, if the copy may read them.

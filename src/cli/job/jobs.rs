@@ -131,6 +131,11 @@ pub fn table(jobs: &[JobView], screen: &Screen<'_>) -> String {
         .column(">GPUS", |job| job.gpus)
         .column(">TIME", |job| run_time(job, screen))
         .column("~REASON/WORKER", reason_or_worker)
+        .when(jobs.iter().any(|job| job.has_unstored_snapshot))
+        .column(
+            "WARNING",
+            |job| if job.has_unstored_snapshot { "no room for its snapshot" } else { "" },
+        )
         .when(screen.is_wide())
         .column(">PRIORITY", |job| job.priority)
         .column(">NODES", |job| job.nodes)

@@ -27,9 +27,12 @@ pub struct RerunArgs {
     /// Command to run instead of the original
     #[arg(value_name = "COMMAND", last = true)]
     words: Vec<String>,
-    /// Continue from the files that the job has written, as if the command were repeated in its directory. The original keeps its own
+    /// Continue from the files that the job has written, as if the command were repeated in its directory once it has ended. The original keeps its own
     #[arg(long)]
     resume: bool,
+    /// Start now from the job's present snapshot, instead of waiting for its final files
+    #[arg(long, requires = "resume", conflicts_with = "attempt")]
+    from_snapshot: bool,
     /// The attempt to continue, if several have left files
     #[arg(long, value_name = "N", requires = "resume")]
     attempt: Option<u32>,
@@ -90,11 +93,16 @@ pub async fn run(mut args: RerunArgs, session: &mut Session<'_>) -> Result<(), F
     rerun.complete(&mut prepared.spec)?;
     rerun.keep_packages(job, &mut prepared.spec);
     if args.resume {
-        let choices = ResumeOutput { attempt: args.attempt, prefers_upload: args.prefer_upload };
-        warnings.extend(checkpoints.resume_with(rerun, choices, &mut prepared.spec)?);
+        let choices = ResumeOutput {
+            attempt: args.attempt,
+            prefers_upload: args.prefer_upload,
+            from_snapshot: args.from_snapshot,
+        };
+        warnings.extend(checkpoints.resume(rerun, choices, &mut prepared.spec)?);
     }
     let may_conflict = prepared.has_files()
         && prepared.spec.remote().resume_output.is_some()
+        && (args.from_snapshot || !checkpoints.is_unfinished)
         && !args.prefer_upload;
     if let Some(path) = rerun.script_path(&prepared.spec)
         && (prepared.has_files() || !original.spec.has_files())

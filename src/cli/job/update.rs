@@ -25,6 +25,7 @@ Examples:
   drigs update 12 --time 8h
   drigs update 12 13 --queue night --gpus 2
   drigs update 12 --artifacts out
+  drigs update 12 --resumable
   drigs update 12 --dependency none --max-running 4";
 
 pub async fn run(mut args: UpdateArgs, session: &mut Session<'_>) -> Result<(), Failure> {

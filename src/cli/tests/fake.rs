@@ -152,6 +152,7 @@ pub fn jobs() -> Vec<JobView> {
         time_limit_ms: None,
         warnings: Vec::new(),
         asleep: false,
+        has_unstored_snapshot: false,
         command: None,
         project: None,
         sweep_values: None,

@@ -45,6 +45,9 @@ pub struct JobView {
     /// Whether the job is a service that waits for a request before it starts.
     #[serde(default, skip_serializing_if = "is_default")]
     pub asleep: bool,
+    /// Whether the quota or the store had no room for a task's newest snapshot. The warnings give the cause.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_unstored_snapshot: bool,
     /// The first [`JobView::MAX_COMMAND_BYTES`] of the command. `None` if the job is private.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub command: Option<String>,

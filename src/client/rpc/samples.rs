@@ -212,6 +212,7 @@ pub fn job() -> JobView {
         time_limit_ms: Some(4),
         warnings: Vec::new(),
         asleep: false,
+        has_unstored_snapshot: false,
         command: None,
         project: None,
         sweep_values: None,

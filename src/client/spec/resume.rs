@@ -6,14 +6,14 @@ use futures::{StreamExt as _, TryStreamExt as _, future::ready, stream};
 
 use super::Rerun;
 use crate::api::{
-    Api, ApiError, BlobFilter, Consistency, ErrorKind,
+    Api, ApiError, BlobFilter, Consistency, ErrorKind, TargetRef,
     blob::{ChunkStore, Scope},
     output_files::{AttemptOutput, OutputFilter, OutputPlace, OutputReport, choose_attempt},
 };
 use crate::blob::{self, Kind, Tree};
 use drigs_core::model::{
-    BlobHash, BlobKind, IndexSet, JobId, JobSpec, Resume, ResumeOutput, WorkerName,
-    submit_context::REDACTED,
+    BlobHash, BlobKind, Dependency, DependencyKind, IndexSet, JobId, JobSpec, Resume, ResumeOutput,
+    TaskId, WorkerName, submit_context::REDACTED,
 };
 
 const CONCURRENT_READS: usize = 8;
@@ -27,6 +27,8 @@ pub struct Checkpoints {
     saved: IndexSet,
     /// Empty if the rerun does not resume.
     output: OutputReport,
+    /// Whether the rerun resumes a job or task that has not ended.
+    pub is_unfinished: bool,
 }
 
 impl Checkpoints {
@@ -69,7 +71,10 @@ impl Checkpoints {
             true => api.output_files(OutputFilter { job, task, ..OutputFilter::default() }).await?,
             false => OutputReport::default(),
         };
-        Ok(Checkpoints { source: Resume { job, task }, tasks, saved, output })
+        let target =
+            task.map_or(TargetRef::Job(job), |index| TargetRef::Task(TaskId { job, index }));
+        let is_unfinished = resumes && !api.explain(target, consistency).await?.state.is_final();
+        Ok(Checkpoints { source: Resume { job, task }, tasks, saved, output, is_unfinished })
     }
 
     /// Returns the note for a rerun that does not resume.
@@ -85,16 +90,8 @@ impl Checkpoints {
     /// Makes `spec` continue from the checkpoints and output files. Returns warnings.
     ///
     /// # Errors
-    /// There is nothing to continue from, or the new tasks do not correspond to the original's.
-    pub fn resume(&self, rerun: Rerun<'_>, spec: &mut JobSpec) -> Result<Vec<String>, ApiError> {
-        self.resume_with(rerun, ResumeOutput::default(), spec)
-    }
-
-    /// Like [`Self::resume`], with the user's choices.
-    ///
-    /// # Errors
-    /// As for [`Self::resume`], or the user must choose an attempt.
-    pub fn resume_with(
+    /// There is nothing to continue from, the user must choose an attempt, or the new tasks do not correspond to the original's.
+    pub fn resume(
         &self,
         rerun: Rerun<'_>,
         choices: ResumeOutput,
@@ -115,6 +112,11 @@ impl Checkpoints {
                 "--resume continues each task from its own files, but --sweep changes which tasks there are; give each new parameter one value, or resume one task, such as {source}.0"
             )));
         }
+        if choices.from_snapshot && self.tasks.is_empty() {
+            return Err(refusal(format!(
+                "job {source} has no stored snapshot; to continue from the files with which it ends, leave out --from-snapshot"
+            )));
+        }
         let entries = &self.output.attempts;
         if !is_synced
             && !entries.is_empty()
@@ -122,9 +124,28 @@ impl Checkpoints {
         {
             return self.repeat_in_place(entries, task, spec);
         }
-        let warnings = match self.tasks.is_empty() {
-            true => self.check_output(original, task, choices)?,
-            false => self.check_snapshots(original, task, choices, spec)?,
+        let waits = self.is_unfinished
+            && !choices.from_snapshot
+            && choices.attempt.is_none()
+            && original.may_have_own_dir();
+        let is_alike =
+            original.remote().resumable == spec.remote().resumable && spec.remote().checkpoint_sync;
+        if !is_alike && (!self.tasks.is_empty() || (waits && is_synced)) {
+            return Err(refusal(format!(
+                "--resume reads the snapshots of job {source}, so --resumable and --checkpoint-sync must stay as they were"
+            )));
+        }
+        let warnings = if waits {
+            let hint = if self.tasks.is_empty() {
+                ""
+            } else {
+                "; to start now from its present snapshot, add --from-snapshot"
+            };
+            vec![format!("the new job waits until job {source} has ended{hint}")]
+        } else if self.tasks.is_empty() {
+            self.check_output(original, task, choices)?
+        } else {
+            self.check_snapshots(original, task, choices, spec)?
         };
         spec.remote_mut().resume = Some(Resume { job: source.job, task });
         spec.remote_mut().resume_output = Some(choices);
@@ -150,8 +171,16 @@ impl Checkpoints {
         let nodes = entries.iter().filter(|it| it.attempt == last.attempt);
         spec.batch_mut().nodes.required =
             nodes.map(|it| WorkerName::from(it.worker.as_str())).collect();
+        if self.is_unfinished && spec.dependencies.iter().all(|it| it.job != source.job) {
+            spec.dependencies.push(Dependency { kind: DependencyKind::AfterAny, job: source.job });
+        }
+        let when = if self.is_unfinished {
+            "once that has ended"
+        } else {
+            "with the files as they are now"
+        };
         Ok(vec![format!(
-            "job {source} ran in `{dir}` on {}, so the new job runs there too, with the files as they are now",
+            "job {source} ran in `{dir}` on {}, so the new job runs there too, {when}",
             last.worker
         )])
     }
@@ -222,11 +251,6 @@ impl Checkpoints {
         spec: &JobSpec,
     ) -> Result<Vec<String>, ApiError> {
         let (source, is_resumable) = (self.source, original.remote().resumable);
-        if is_resumable != spec.remote().resumable || !spec.remote().checkpoint_sync {
-            return Err(refusal(format!(
-                "--resume reads the snapshots of job {source}, so --resumable and --checkpoint-sync must stay as they were"
-            )));
-        }
         if choices.attempt.is_some() {
             return Err(refusal(format!(
                 "each attempt of job {source} continued the one before, so only the last can be resumed; leave out --attempt"

@@ -30,6 +30,9 @@ pub struct UpdateDraft {
     /// File or directory to add to the artifacts (repeatable). It also works for a finished job, while its worker has the files
     #[arg(long, value_name = "PATH", value_parser = super::remote::relative_path)]
     pub artifacts: Vec<String>,
+    /// Store snapshots of the job's directory from now on, and let every retry continue from its files. The job needs an upload
+    #[arg(long)]
+    pub resumable: bool,
 
     /// Queue (partition) to move the job to
     #[arg(short = 'p', long, alias = "partition", value_name = "QUEUE", help_heading = WAITING)]
@@ -119,6 +122,7 @@ impl UpdateDraft {
             )?,
             resources: self.resources(syntax)?,
             artifacts: self.artifacts.clone(),
+            resumable: self.resumable,
             ..JobUpdate::default()
         })
     }

@@ -34,7 +34,7 @@ use drigs_client::api::{
     blob::{
         Blobs, ChunkHold, ChunkStore, Commit, Exchange, GangRoots, MAX_BATCH_CHUNKS,
         MAX_CHUNK_SIZE, MAX_NOTE_BYTES, MAX_PUT_BYTES, Operation, PeerRequest, Request, Response,
-        Scope, StorageStatus, unsupported,
+        Scope, StorageStatus, is_full, unsupported,
     },
 };
 use drigs_client::rpc::{
@@ -113,7 +113,7 @@ impl Storage {
         let this = self.clone();
         Blobs::new(move |request| {
             let (this, principal) = (this.clone(), principal.clone());
-            Box::pin(async move { this.service()?.serve(&principal, request).await })
+            Box::pin(async move { this.service()?.serve_and_warn(&principal, request).await })
         })
     }
 
@@ -233,6 +233,35 @@ impl Storage {
 }
 
 impl Service {
+    /// Serves `request`, and tells the leader if it finds no room for an attempt's snapshot.
+    async fn serve_and_warn(
+        &self,
+        principal: &Principal,
+        request: Request,
+    ) -> Result<Response, ApiError> {
+        let attempt = match request {
+            Request::Missing { scope: Scope::Attempt { attempt, .. }, .. }
+            | Request::Put { scope: Scope::Attempt { attempt, .. }, .. }
+            | Request::Commit(Commit { attempt, kind: BlobKind::Checkpoint, .. })
+            | Request::CommitGang(GangRoots { attempt, kind: BlobKind::Checkpoint, .. }) => {
+                Some(attempt)
+            }
+            _ => None,
+        };
+        let (result, peers) = (self.serve(principal, request).await, &self.node.peers);
+        if let (Some(attempt), Err(error)) = (attempt, &result)
+            && is_full(error)
+            && peers.replica.raft.read(|it| it.is_news_of_no_room(attempt))
+            && let Ok(leader) = peers.leader()
+        {
+            // If this fails, the next refusal repeats it.
+            let _ = self
+                .send(leader, Operation::NoRoom { attempt, cause: error.message.clone() })
+                .await;
+        }
+        result
+    }
+
     async fn serve(&self, principal: &Principal, request: Request) -> Result<Response, ApiError> {
         let peers = &self.node.peers;
         let principal = &principal.present()?;
@@ -322,6 +351,9 @@ impl Service {
                 self.commit(commit, BlobChange::CommitPart).boxed().await?
             }
             Operation::CommitGang(commit) => self.commit_gang(commit).boxed().await?,
+            Operation::NoRoom { attempt, cause } => {
+                self.propose(BlobChange::NoRoom { attempt, cause }, Vec::new()).boxed().await?
+            }
             Operation::Exchange(exchange) => self.exchange(exchange).boxed().await?,
             Operation::Packages(query) => {
                 peers.own_term()?;
@@ -383,14 +415,15 @@ impl Service {
     }
 
     async fn commit_gang(&self, commit: GangRoots) -> Result<Response, ApiError> {
-        let GangRoots { worker, attempt, kind, roots, sequence } = commit;
+        let GangRoots { worker, attempt, kind, roots, sequence, is_final } = commit;
         let (worker, epoch, owner) = self.assignment(worker, attempt).await?;
         let hashes = Vec::from_iter(roots.iter().map(|it| it.root));
         let verified = verify_all(&self.node, &owner, &hashes).await?;
         let trees = roots.iter().zip(&verified);
         let trees = trees.map(|(it, verified)| NodeTree { node: it.node, tree: verified.tree });
         let (trees, gc_epoch) = (trees.collect(), verified.first().map_or(0, |it| it.epoch));
-        let commit = GangCommit { attempt, worker, epoch, kind, trees, sequence, gc_epoch };
+        let commit =
+            GangCommit { attempt, worker, epoch, kind, trees, sequence, gc_epoch, is_final };
         self.propose(BlobChange::CommitGang(commit), verified).await
     }
 

@@ -112,7 +112,14 @@ fn job_row(id: JobId, job: &Job, counts: TaskCounts) -> JobView {
         workers: Vec::new(),
         ended: job.first_failure.as_ref().map(|failure| ending(&failure.ending)),
         time_limit_ms: spec.time_limit.map(|limit| limit.0),
-        warnings: job.warning.iter().map(ToString::to_string).collect(),
+        warnings: job
+            .warning
+            .iter()
+            .map(|it| it.as_str())
+            .chain(job.snapshot_warning())
+            .map(String::from)
+            .collect(),
+        has_unstored_snapshot: job.snapshot_warning().is_some(),
         asleep: job.is_fully_asleep() && job.hold.is_none(),
         command: Some(command(spec)),
         project: spec.env.get(SUBMIT_DIR).and_then(|it| project(it)),

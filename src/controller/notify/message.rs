@@ -124,6 +124,13 @@ fn describe(notification: &Notification, literal: fn(&str) -> String) -> (String
                 json::rfc3339(ends_at.0)
             )],
         ),
+        NotificationEvent::SnapshotNotStored { job, task } => (
+            format!("{} has no room for its snapshot", title(job)),
+            vec![
+                format!("Task {}.{task} would lose its newest work with its worker", job.id),
+                format!("For the cause, run: drigs inspect {}", job.id),
+            ],
+        ),
         NotificationEvent::WorkerLost { worker, attempts } => (
             format!("Worker {} is unreachable", literal(worker.as_str())),
             vec![format!("The worker was running {}", counted(*attempts, "task"))],

@@ -12,7 +12,7 @@ use drigs_client::{
     blob::{Tree, checkpoint_path},
 };
 use drigs_core::model::{BlobKey, BlobKind, Input, Job, JobId, JobSpec, TaskId, UserName};
-use drigs_core::state::Rejection;
+use drigs_core::state::{Rejection, State};
 
 /// Checks what the state machine cannot check about the jobs from which `spec` gets files, because they may have left memory.
 ///
@@ -35,10 +35,7 @@ pub async fn check_sources(raft: &Raft, spec: &JobSpec, user: &UserName) -> Resu
         if job.user != *user && !raft.read(|it| it.is_reader(*id, user)) {
             return Err(Rejection::InputOfOthers(*id).into());
         }
-        if job.user != *user
-            || !job.spec.remote().artifacts.is_empty()
-            || !job.spec.may_have_own_dir()
-        {
+        if job.user != *user || !job.gives_output() {
             return Err(Rejection::ArtifactsGone(*id).into());
         }
     }
@@ -76,6 +73,15 @@ pub async fn store(
     }
 }
 
+/// Fails while `task` runs or waits, also for a retry.
+pub fn check_ended(state: &State, task: TaskId) -> Result<(), Obstacle> {
+    let is_queued = state.jobs.get(&task.job).is_some_and(|it| it.queued.contains(task.index));
+    match is_queued || state.tasks.contains(&task) {
+        true => Err(Obstacle::Temporary(format!("task {task} has not ended"))),
+        false => Ok(()),
+    }
+}
+
 /// Returns whether the task has run.
 async fn store_task(
     keeper: &Keeper,
@@ -83,15 +89,16 @@ async fn store_task(
     job: &Job,
     paths: &[String],
 ) -> Result<bool, Obstacle> {
-    if job.queued.contains(task.index)
-        || keeper.replica.raft.read(|it| it.tasks.get(&task).is_some())
-    {
-        return Err(Obstacle::Temporary(format!("task {task} has not ended")));
-    }
+    keeper.replica.raft.read(|state| check_ended(state, task))?;
     let runs = keeper.runs(task).await?;
     let nodes = last_attempt(&runs);
+    let has_final_snapshot = keeper.replica.raft.read(|state| {
+        let mut snapshot = state.task_blobs(task, BlobKind::Checkpoint);
+        snapshot
+            .any(|(key, it)| it.complete && nodes.iter().any(|it| it.attempt == key.attempt_id()))
+    });
     for run in nodes {
-        match job.spec.remote().resumable && nodes.len() > 1 {
+        match job.spec.remote().resumable && nodes.len() > 1 && has_final_snapshot {
             true => store_snapshot(keeper, run, &job.user).await?,
             false => _ = keeper.store(run, &job.user, paths).await?,
         }

@@ -1,7 +1,7 @@
 //! Provides a waiting job with the output files that it resumes from or reads.
 
 use std::{
-    collections::{BTreeMap, btree_map::Entry},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     pin::pin,
     sync::Arc,
     time::Duration,
@@ -14,11 +14,12 @@ use super::{
     listing, sources,
 };
 use crate::history::runs::{self, Run};
-use drigs_client::api::output_files::choose_attempt;
+use drigs_client::api::{ErrorKind, output_files::choose_attempt};
 use drigs_client::blob::{
     edits::{Edits, Layer, Versions},
     output::Manifest,
 };
+use drigs_core::level::SNAPSHOTS_LEVEL;
 use drigs_core::model::{
     BlobChange, BlobCopy, BlobHash, BlobKey, BlobKind, BlobRef, Job, JobId, Resume, ResumeOutput,
     TaskId,
@@ -108,31 +109,52 @@ async fn provide(
     current: &mut JobId,
 ) -> Result<BlobChange, Obstacle> {
     let (raft, remote) = (&keeper.replica.raft, job.spec.remote());
-    let own = async |id: JobId| {
-        let source = runs::job(raft, id).await?;
-        (source.user == job.user)
-            .then_some(source)
-            .ok_or(Obstacle::Permanent(String::from("it belongs to another user")))
-    };
+    let (mut outputs, mut artifacts, mut warning) = (BTreeSet::new(), BTreeSet::new(), None);
     for input in &remote.inputs {
         *current = input.job;
         let has_artifacts =
             raft.read(|it| it.blobs_of(input.job, Some(BlobKind::Artifacts)).next().is_some());
-        if !has_artifacts && runs::job(raft, input.job).await?.spec.remote().artifacts.is_empty() {
-            let paths = Vec::from_iter(input.path.clone());
-            sources::store(keeper, input.job, &own(input.job).await?, input.task, &paths).await?;
+        let source = match runs::job(raft, input.job).await {
+            Err(error) if has_artifacts && error.kind == ErrorKind::NotFound => continue,
+            source => source?,
+        };
+        if source.user != job.user || !source.gives_output() {
+            continue;
+        }
+        let paths = Vec::from_iter(input.path.clone());
+        match sources::store(keeper, input.job, &source, input.task, &paths).await {
+            Ok(()) => _ = outputs.insert(input.job),
+            Err(Obstacle::Gone(cause)) if has_artifacts => {
+                warning = Some(format!(
+                    "the job gets only the artifacts of job {}, because {cause}",
+                    input.job
+                ));
+                artifacts.insert(input.job);
+            }
+            // It ran in a directory that DRIGS did not make, so it never had output files.
+            Err(Obstacle::Permanent(_)) if has_artifacts && !source.spec.has_files() => {
+                _ = artifacts.insert(input.job)
+            }
+            Err(obstacle) => return Err(obstacle),
         }
     }
-    let Some((source, choices)) = remote.resume.zip(remote.resume_output) else {
-        return Ok(BlobChange::Provide { job: id, copies: Vec::new(), warning: None });
-    };
-    *current = source.job;
-    let original = own(source.job).await?;
-    Box::pin(Resumption { keeper, id, job, source, original, choices }.provide()).await
+    let mut copies = Vec::new();
+    if let Some((source, choices)) = remote.resume.zip(remote.resume_output) {
+        *current = source.job;
+        let original = runs::job(raft, source.job).await?;
+        if original.user != job.user {
+            return Err(Obstacle::Permanent(String::from("it belongs to another user")));
+        }
+        let resumption = Resumption { keeper, id, job, source, original, choices };
+        copies = Box::pin(resumption.provide(&mut warning)).await?;
+    }
+    let is_recorded = raft.read(|it| it.counters.feature_level >= SNAPSHOTS_LEVEL);
+    let output_inputs = outputs.difference(&artifacts).copied().filter(|_| is_recorded).collect();
+    Ok(BlobChange::Provide { job: id, copies, warning, output_inputs })
 }
 
 impl Resumption<'_> {
-    async fn provide(&self) -> Result<BlobChange, Obstacle> {
+    async fn provide(&self, warning: &mut Option<String>) -> Result<Vec<BlobCopy>, Obstacle> {
         let indices = self.job.spec.indices();
         if indices.len() > Resume::MAX_CHECKPOINTS as u64 {
             return Err(Obstacle::Permanent(format!(
@@ -145,8 +167,15 @@ impl Resumption<'_> {
             Some(old) => vec![(old, Vec::from_iter(indices.iter()))],
             None => indices.iter().map(|it| (it, vec![it])).collect(),
         };
+        if self.awaits_end() {
+            let mut tasks = groups.iter().map(|it| TaskId { job: self.source.job, index: it.0 });
+            self.keeper
+                .replica
+                .raft
+                .read(|state| tasks.try_for_each(|it| sources::check_ended(state, it)))?;
+        }
         let work = Vec::from_iter(groups.iter().map(|(old, new)| self.inherit(*old, new[0])));
-        let (mut copies, mut warning, mut edits) = (Vec::new(), None, BTreeMap::new());
+        let (mut copies, mut edits) = (Vec::new(), BTreeMap::new());
         for ((old, new), inheritance) in groups.iter().zip(keeper::all(work).await?) {
             if !self.choices.prefers_upload {
                 self.check_conflicts(*old, new[0], &inheritance.trees, &mut edits).await?;
@@ -158,9 +187,13 @@ impl Resumption<'_> {
                     node,
                 }));
             }
-            warning = warning.or(inheritance.warning);
+            *warning = warning.take().or(inheritance.warning);
         }
-        Ok(BlobChange::Provide { job: self.id, copies, warning })
+        Ok(copies)
+    }
+
+    fn awaits_end(&self) -> bool {
+        self.job.awaits_end() && self.choices.attempt.is_none()
     }
 
     /// Stores the output files of the original's task `old`, which the task `new` continues.
@@ -175,35 +208,88 @@ impl Resumption<'_> {
             .filter(BlobKey::is_output_copy);
         let (original_files, copied): (Vec<_>, Vec<_>) =
             copied.partition(|it| it.node == BlobKey::ORIGINAL_FILES);
+        let keys = |task| {
+            Vec::from_iter(
+                self.blobs(task, BlobKind::Checkpoint).iter().map(|it| (it.0, it.0.node)),
+            )
+        };
+        let mut snapshot = if self.awaits_end() { keys(task) } else { Vec::new() };
+        // The original may have become resumable since this job was submitted.
+        let (own, mut is_last) = (self.job.spec.remote(), false);
+        if !snapshot.is_empty() && (own.resumable != remote.resumable || !own.checkpoint_sync) {
+            if own.checkpoint_sync {
+                return Err(Obstacle::Permanent(String::from(
+                    "only one of the two jobs is resumable; run `drigs rerun --resume` again",
+                )));
+            }
+            (snapshot, is_last) = (Vec::new(), true);
+        }
         let has_snapshot =
-            !self.blobs(TaskId { job: self.id, index: new }, BlobKind::Checkpoint).is_empty();
+            !snapshot.is_empty() || !keys(TaskId { job: self.id, index: new }).is_empty();
+        let has_newer = self.original.output.iter().any(|it| it.newer_on_workers.contains(old));
         let mut found = if runs.is_empty() {
+            let trees = Vec::from_iter(copied.into_iter().map(|it| (it, it.node)));
+            let is_new = trees.is_empty() && !has_snapshot;
             if let Some(earlier) =
                 remote.resume.filter(|_| self.original.awaited_output().is_some() && !has_snapshot)
             {
                 return Err(Obstacle::Permanent(format!(
                     "it has not started, so resume job {earlier} instead"
                 )));
+            } else if is_new && self.source.task.is_some() {
+                return Err(Obstacle::Gone(String::from("it never started")));
             }
-            Inheritance {
-                trees: copied.into_iter().map(|it| (it, it.node)).collect(),
-                warning: None,
-            }
+            let warning = (is_new && self.awaits_end())
+                .then(|| format!("task {task} never ran, so it starts from the beginning"));
+            Inheritance { trees, warning }
+        } else if remote.resumable && has_newer && !snapshot.is_empty() {
+            let found = self.instead_of_snapshot(last_attempt(&runs)).await?;
+            snapshot.retain(|_| found.trees.is_empty());
+            found
         } else if has_snapshot && remote.resumable {
             Inheritance::default()
         } else if has_snapshot {
             self.beside_snapshot(last_attempt(&runs)).await
         } else {
-            self.chosen(task, &runs).await?
+            self.chosen(task, if is_last { last_attempt(&runs) } else { &runs }).await?
         };
         // What the original had only copied still dates from the upload of the job before it.
-        let is_copied = runs.is_empty()
-            || self.blobs(task, BlobKind::Checkpoint).iter().any(|it| it.0.attempt == 0);
+        let has_only_outputs = snapshot.is_empty() && self.awaits_end();
+        let is_copied =
+            runs.is_empty() || (!has_only_outputs && keys(task).iter().any(|it| it.0.attempt == 0));
+        found.trees.extend(snapshot);
         let own_files =
             Some(BlobKey::files(task.job)).filter(|it| self.keeper.stored(*it).is_some());
         let files = original_files.first().copied().filter(|_| is_copied).or(own_files);
         found.trees.extend(files.map(|it| (it, BlobKey::ORIGINAL_FILES)));
         Ok(found)
+    }
+
+    /// Stores the files of all nodes, which are newer than the snapshot. Returns no trees if a node's cannot be reached.
+    async fn instead_of_snapshot(&self, runs: &[Run]) -> Result<Inheritance, Obstacle> {
+        let (mut trees, raft) = (Vec::new(), &self.keeper.replica.raft);
+        for run in runs {
+            let is_away = || {
+                raft.read(|it| it.worker_named(&run.worker).is_none_or(|it| !it.1.is_connected()))
+            };
+            match self.keeper.store(run, &self.job.user, &[]).await {
+                Ok(key) => trees.push((key, run.node)),
+                Err(Obstacle::Permanent(cause)) => {
+                    return Err(Obstacle::Permanent(format!(
+                        "{cause}; to continue from its older snapshot, add --from-snapshot"
+                    )));
+                }
+                Err(obstacle @ Obstacle::Temporary(_)) if !is_away() => return Err(obstacle),
+                Err(obstacle) => {
+                    let (task, cause) = (run.attempt.task, obstacle.cause());
+                    let warning = format!(
+                        "the job gets an earlier snapshot of task {task}, and not its final files, because {cause}"
+                    );
+                    return Ok(Inheritance { trees: Vec::new(), warning: Some(warning) });
+                }
+            }
+        }
+        Ok(Inheritance { trees, warning: None })
     }
 
     /// A task with a snapshot does not wait for its other output files, because their machine may be lost.
@@ -288,19 +374,18 @@ impl Resumption<'_> {
             let after = Versions::of(&keeper.open(&upload).await?).await?;
             entry.insert(Edits::between(before, after));
         }
+        let copied = self.blobs(TaskId { job: self.id, index: new }, BlobKind::Checkpoint);
+        let given = trees.iter().filter(|it| it.1 != BlobKey::ORIGINAL_FILES);
+        let given = given.filter_map(|it| Some((it.0, keeper.stored(it.0)?)));
         let mut layers = Vec::new();
-        let outputs = Vec::from_iter(
-            trees
-                .iter()
-                .filter(|it| it.1 != BlobKey::ORIGINAL_FILES)
-                .filter_map(|it| keeper.stored(it.0)),
-        );
-        for blob in outputs {
-            let (tree, manifest) = Manifest::split(keeper.open(&blob).await?).await?;
-            layers.push(Layer::of_output(tree, manifest.as_ref()));
-        }
-        for (_, blob) in self.blobs(TaskId { job: self.id, index: new }, BlobKind::Checkpoint) {
-            layers.push(Layer::of_snapshot(keeper.open(&blob).await?, &self.job.spec, new).await?);
+        for (key, blob) in Vec::from_iter(given.chain(copied)) {
+            let tree = keeper.open(&blob).await?;
+            layers.push(if key.kind == BlobKind::Checkpoint {
+                Layer::of_snapshot(tree, &self.job.spec, new).await?
+            } else {
+                let (tree, manifest) = Manifest::split(tree).await?;
+                Layer::of_output(tree, manifest.as_ref())
+            });
         }
         let name =
             Resume { job: self.source.job, task: self.original.spec.array.as_ref().map(|_| old) };

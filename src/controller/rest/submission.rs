@@ -176,9 +176,12 @@ pub(super) async fn submit_batch(
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct RerunQuery {
-    /// Continue from the original's output files and checkpoint.
+    /// Continue from the original's output files and checkpoint, once it has ended.
     #[serde(default)]
     resume: bool,
+    /// With `resume`, start now from the original's present snapshot.
+    #[serde(default)]
+    from_snapshot: bool,
     /// With `resume`, the attempt to continue, if several have left output files.
     attempt: Option<u32>,
     /// With `resume`, use the uploaded version of a file that the original has changed too.
@@ -199,11 +202,14 @@ pub(super) async fn rerun(
     Caller(api): Caller,
     Target(target): Target,
     Params(mut query): Params<SubmitQuery>,
-    Params(RerunQuery { resume, attempt, prefer_upload }): Params<RerunQuery>,
+    Params(RerunQuery { resume, from_snapshot, attempt, prefer_upload }): Params<RerunQuery>,
     headers: HeaderMap,
     body: Payload,
 ) -> Result<(StatusCode, Json<Accepted>), Problem> {
     let body: Bytes = body.read(&*api, Method::Submit, SubmitRequest::ACTION, "").await??;
+    if from_snapshot && !resume {
+        return Err(Problem::invalid("`from_snapshot` requires `resume`"));
+    }
     let mut changes = read(&body)?;
     let original = api.job(target.job(), Consistency::Linearizable).await?;
     let rerun = spec::Rerun { original: &original.spec, task: target.index() };
@@ -225,8 +231,12 @@ pub(super) async fn rerun(
     rerun.complete(&mut spec).map_err(invalid)?;
     rerun.keep_packages(target.job(), &mut spec);
     if resume {
-        let choices = drigs_core::model::ResumeOutput { attempt, prefers_upload: prefer_upload };
-        warnings.extend(stored.resume_with(rerun, choices, &mut spec)?);
+        let choices = drigs_core::model::ResumeOutput {
+            attempt,
+            prefers_upload: prefer_upload,
+            from_snapshot,
+        };
+        warnings.extend(stored.resume(rerun, choices, &mut spec)?);
     }
     if let Some(path) = rerun.script_path(&spec)
         && (has_new_files || !spec.has_files())

@@ -16,8 +16,8 @@ use drigs_client::api::{Consistency, JobAction, Method, TargetRef, UpdateRequest
 use drigs_client::spec::{SubmitContext, Syntax, UpdateDraft};
 use drigs_core::model::{JobSpec, JobUpdate};
 
-/// New settings of a job, with the values of a job file. Omitted settings are kept. `time_limit`, `priority`, `max_running` and
-/// `exclude` can change while the job runs; the others only while none of its tasks is placed on a worker.
+/// New settings of a job, with the values of a job file. Omitted settings are kept. `time_limit`, `priority`, `max_running`,
+/// `exclude` and `resumable` can change while the job runs; the others only while none of its tasks is placed on a worker.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Change {
@@ -30,6 +30,8 @@ pub(super) struct Change {
     max_running: Option<Scalar>,
     /// Workers on which no further task may start.
     exclude: Option<List>,
+    /// `true` makes a job with an upload resumable. That cannot be undone.
+    resumable: Option<bool>,
     queue: Option<String>,
     /// Dependencies that replace the current ones, such as `afterok:12`.
     depends_on: Option<List>,
@@ -83,6 +85,7 @@ impl From<Change> for UpdateDraft {
             max_running: change.max_running.map(scalar),
             array: None,
             artifacts: Vec::new(),
+            resumable: change.resumable == Some(true),
             exclude: change.exclude.map(list),
             queue: change.queue,
             dependencies: change.depends_on.map(list),
@@ -111,6 +114,11 @@ pub(super) async fn change(
 ) -> Result<Json<ActionResult>, Problem> {
     let Json::<Change>(change) =
         body.read(&*api, Method::UpdateJob, "update jobs", &target.to_string()).await??;
+    if change.resumable == Some(false) {
+        return Err(Problem::invalid(
+            "resumable: can only be set to true; to run without snapshots, submit the job again",
+        ));
+    }
     let context = SubmitContext { now: now(), time_zone: TimeZone::UTC, directory: None };
     let update = UpdateDraft::from(change).finish(&context, Syntax::Keys);
     let update = update.map_err(|error| Problem::invalid(error.to_string()))?;

@@ -79,7 +79,7 @@ impl ClassId {
         let mut hasher = DefaultHasher::new();
         (&spec.request, spec.layout, spec.backend, containerized(spec), &spec.labels)
             .hash(&mut hasher);
-        let capabilities = spec.placement_capabilities();
+        let capabilities = needed_capabilities(state, spec);
         if capabilities != Capabilities::NONE {
             capabilities.hash(&mut hasher);
         }
@@ -122,7 +122,7 @@ impl JobClass {
             backend: spec.backend,
             containerized: containerized(spec),
             labels: spec.labels.clone(),
-            capabilities: spec.placement_capabilities(),
+            capabilities: needed_capabilities(state, spec),
             queue_workers: state.queue_limits(&spec.queue).workers.clone(),
             excluded: spec.constraints().exclude.clone(),
             avoided: Avoided::new(),
@@ -142,7 +142,7 @@ impl JobClass {
             && self.min_cuda == spec.required_cuda()
             && (self.backend, self.containerized) == (spec.backend, containerized(spec))
             && self.labels == spec.labels
-            && self.capabilities == spec.placement_capabilities()
+            && self.capabilities == needed_capabilities(state, spec)
             && self.queue_workers == state.queue_limits(&spec.queue).workers
             && self.excluded == spec.constraints().exclude
     }
@@ -310,6 +310,18 @@ impl JobClass {
 /// counts as memory up to this amount, because it may name a GPU's advertised size, which is larger.
 pub(super) fn unified_memory(worker: &Worker) -> Bytes {
     if worker.has_unified_memory() { worker.memory } else { Bytes(0) }
+}
+
+/// Once a worker writes layers, the jobs that could be given such a worker's snapshots or results need one that reads them.
+fn needed_capabilities(state: &State, spec: &JobSpec) -> Capabilities {
+    let remote = spec.remote();
+    let has_nodes = spec.nodes() > 1 || spec.layout == Layout::Anywhere;
+    let reads_layers = remote.checkpoint_sync
+        || remote.resume.is_some()
+        || (has_nodes && !remote.artifacts.is_empty());
+    let layers =
+        if reads_layers && state.uses_layers() { Capabilities::LAYERS } else { Capabilities::NONE };
+    spec.placement_capabilities() | layers
 }
 
 fn containerized(spec: &JobSpec) -> bool {

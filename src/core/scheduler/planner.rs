@@ -42,6 +42,8 @@ pub struct Planner {
     had_small_gpus: bool,
     /// The users who own a worker. Their jobs have classes of their own.
     worker_owners: Vec<UserName>,
+    /// What [`State::uses_layers`] returned when the classes were made.
+    uses_layers: bool,
     /// The pauses that the classes of the waiting jobs reflect.
     pauses: BTreeSet<Pause>,
     /// Allocated resources per queue and user. Present only with fair sharing, quotas or guarantees.
@@ -101,6 +103,7 @@ impl Planner {
         self.pauses = state.counters.streaks.pauses().into_set();
         self.had_small_gpus = small_size(state).is_some();
         self.worker_owners = state.worker_owners().cloned().collect();
+        self.uses_layers = state.uses_layers();
         for id in state.workers.keys() {
             self.fleet.reload(state, view, *id, Change::Config);
         }
@@ -176,6 +179,7 @@ impl Planner {
                 .map(workers_of)
                 .eq(view.full_for.iter().map(workers_of))
             && state.worker_owners().eq(&self.worker_owners)
+            && state.uses_layers() == self.uses_layers
             && !is_stale
             && !self.classes.is_full(self.classes_in_use);
         let touched: Option<Vec<Touched>> = touched.filter(|_| is_valid).map(Iterator::collect);

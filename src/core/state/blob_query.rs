@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use crate::model::{
-    AttemptId, BlobKey, BlobKind, BlobRef, Bytes, Downloads, Input, InputTree, JobId, Readers,
+    AttemptId, BlobKey, BlobKind, BlobRef, Bytes, Downloads, Input, InputTree, Job, JobId, Readers,
     Remote, Sort as _, TaskId, TreeRef, UserName, WorkerId,
 };
 use crate::state::{Rejection, State};
@@ -116,7 +116,8 @@ impl State {
             if !self.may_take(input.job, &job.user) {
                 return Err(Rejection::InputOfOthers(input.job));
             }
-            let found = self.input_blobs(input, &job.user)?;
+            let is_output = job.output.iter().any(|it| it.output_inputs.contains(&input.job));
+            let found = self.input_blobs(input, &job.user, is_output)?;
             if inputs.len() + found.len() > Input::MAX_TREES {
                 return Err(Rejection::TooManyInputs(Input::MAX_TREES));
             }
@@ -156,14 +157,37 @@ impl State {
         self.indexes.awaiting_output.iter().copied()
     }
 
+    /// Whether a refused upload of `attempt` means that it cannot store its snapshots, and its job does not say so yet.
+    pub fn is_news_of_no_room(&self, attempt: AttemptId) -> bool {
+        let mut snapshot = self.task_blobs(attempt.task, BlobKind::Checkpoint);
+        let is_unwarned =
+            |it: &Job| it.spec.remote().checkpoint_sync && it.snapshot_warning().is_none();
+        self.live_attempt(attempt).is_some()
+            && self.jobs.get(&attempt.task.job).is_some_and(is_unwarned)
+            && !snapshot.any(|(key, it)| key.attempt == attempt.number && it.complete)
+    }
+
+    /// Whether any worker stores files as layers, which older ones cannot read.
+    pub(crate) fn uses_layers(&self) -> bool {
+        !self.indexes.layer_workers.is_empty()
+    }
+
     /// Whether all data of `job` was deleted on request.
     pub fn is_data_deleted(&self, job: JobId) -> bool {
         u32::try_from(job.0).is_ok_and(|it| self.counters.deleted_jobs.contains(it))
     }
 
     /// Returns the worker that uploaded the largest of a task's checkpoint and inputs, unless that is too small to matter. Of an
-    /// input from several tasks, only the last counts.
+    /// input from several tasks, only the last counts. A resumable task prefers its last worker, which has its directory.
     pub(crate) fn worker_with_data(&self, task: TaskId, remote: &Remote) -> Option<WorkerId> {
+        if remote.resumable {
+            let uploader = || self.task_blobs(task, BlobKind::Checkpoint).next()?.1.worker;
+            if let Some(last) =
+                self.tasks.get(&task).and_then(|it| it.last_worker).or_else(uploader)
+            {
+                return Some(last);
+            }
+        }
         let inputs =
             remote.inputs.iter().map(|it| key_range(it.job, Some(BlobKind::Artifacts), it.task));
         let checkpoint = remote
@@ -179,9 +203,10 @@ impl State {
         &self,
         input: &Input,
         user: &UserName,
+        is_output: bool,
     ) -> Result<Vec<(&BlobKey, &BlobRef)>, Rejection> {
         let mut found = self.latest_blobs(input.job, input.task, BlobKind::Artifacts);
-        if self.blobs_of(input.job, Some(BlobKind::Artifacts)).next().is_none() {
+        if is_output || self.blobs_of(input.job, Some(BlobKind::Artifacts)).next().is_none() {
             found = self.latest_blobs(input.job, input.task, BlobKind::Output);
             found.retain(|(key, blob)| !key.is_output_copy() && blob.owner == *user);
         }

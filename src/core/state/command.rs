@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::level::{FLOOR, PRIVACY_LEVEL};
+use crate::level::{FLOOR, PRIVACY_LEVEL, SNAPSHOTS_LEVEL};
 use crate::model::{
     AttemptId, AttemptStage, Backend, BlobChange, Bytes, Capabilities, DatasetChange, Ending,
     Epoch, Gpu, IdempotencyKey, IndexSet, JobId, JobSpec, JobUpdate, LabChange, MilliCpus, Millis,
@@ -346,6 +346,18 @@ impl Command {
             Command::Once { command, .. } => command.level(),
             Command::Keyed { commands, .. } => {
                 commands.iter().map(Command::level).fold(FLOOR, u32::max)
+            }
+            Command::UpdateJob { update, .. } if update.resumable => SNAPSHOTS_LEVEL,
+            Command::ChangeBlobs(BlobChange::NoRoom { .. }) => SNAPSHOTS_LEVEL,
+            Command::ChangeBlobs(BlobChange::Provide { output_inputs, .. })
+                if !output_inputs.is_empty() =>
+            {
+                SNAPSHOTS_LEVEL
+            }
+            Command::SubmitJob(submission) | Command::SubmitJobWithFiles { submission, .. }
+                if submission.spec.remote().resume_output.is_some_and(|it| it.from_snapshot) =>
+            {
+                SNAPSHOTS_LEVEL
             }
             Command::RegisterWorker(it) if it.tenancy != Tenancy::Shared => PRIVACY_LEVEL,
             Command::ChangeTokens(TokenChange::Create { grant, .. })

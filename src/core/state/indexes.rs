@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use uuid::Uuid;
 
 use crate::model::{
-    AttemptId, Bytes, Collect as _, GpuUuid, IdempotencyKey, Job, JobId, MilliCpus, Slice, Task,
-    TaskId, TaskStatus, Timestamp, UserName, Worker, WorkerId, WorkerName,
+    AttemptId, Bytes, Capabilities, Collect as _, GpuUuid, IdempotencyKey, Job, JobId, MilliCpus,
+    Slice, Task, TaskId, TaskStatus, Timestamp, UserName, Worker, WorkerId, WorkerName,
 };
 use crate::state::{JobMap, KeyUse, Table};
 
@@ -54,6 +54,8 @@ pub(super) struct Indexes {
     /// For each size of VRAM, the workers that have such a GPU.
     pub gpu_sizes: BTreeMap<Bytes, BTreeSet<WorkerId>>,
     pub owned_workers: BTreeMap<UserName, BTreeSet<WorkerId>>,
+    /// The workers with [`Capabilities::LAYERS`].
+    pub layer_workers: BTreeSet<WorkerId>,
     /// Active attempts that are being stopped.
     pub stopping: BTreeSet<AttemptId>,
     /// Active attempts that have a lender, and have not begun their command.
@@ -128,6 +130,7 @@ impl Indexes {
     pub fn add_worker(&mut self, id: WorkerId, worker: &Worker) {
         self.names.insert(worker.name.clone(), id);
         self.uuids.insert(worker.uuid, id);
+        toggle(&mut self.layer_workers, id, worker.capabilities.contains(Capabilities::LAYERS));
         if let Some(owner) = worker.tenancy.owner() {
             toggle_in(&mut self.owned_workers, owner.clone(), id, true);
         }
@@ -140,6 +143,7 @@ impl Indexes {
     pub fn remove_worker(&mut self, id: WorkerId, worker: &Worker) {
         self.names.remove(&worker.name);
         self.uuids.remove(&worker.uuid);
+        self.layer_workers.remove(&id);
         if let Some(owner) = worker.tenancy.owner() {
             toggle_in(&mut self.owned_workers, owner.clone(), id, false);
         }
@@ -249,7 +253,7 @@ impl Indexes {
         if job.awaited_output().is_some() {
             toggle(&mut self.awaiting_output, id, add);
             // A job that has copied snapshots can do without the original's data.
-            let resume = remote.resume.filter(|_| !remote.checkpoint_sync);
+            let resume = remote.resume.filter(|_| !remote.checkpoint_sync || job.awaits_end());
             resume.inspect(|it| toggle_in(&mut self.consumers, it.job, id, add));
         }
         if let Some(service) = &remote.service {

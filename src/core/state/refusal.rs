@@ -113,6 +113,14 @@ pub enum Conflict {
     )]
     FixedArtifacts(TaskId),
     #[error(
+        "job {0} already syncs a checkpoint directory, and a snapshot of its whole directory cannot continue that; leave it as it is, or submit it again with --resumable"
+    )]
+    AlreadySynced(JobId),
+    #[error(
+        "task {task} runs on {worker}, whose DRIGS version cannot make a running job resumable; upgrade that worker, and repeat the command"
+    )]
+    FixedResumable { task: TaskId, worker: WorkerName },
+    #[error(
         "--resume would copy the checkpoints of more than {} tasks and nodes; select fewer tasks with --array",
         Resume::MAX_CHECKPOINTS
     )]

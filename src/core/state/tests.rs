@@ -24,6 +24,7 @@ mod retention;
 mod scale;
 mod shares;
 mod sleep;
+mod snapshots;
 mod stages;
 mod tenancy;
 mod time;

@@ -219,6 +219,12 @@ impl Upload {
         if self.size > limit {
             return Err(self.too_large(&format!("the limit is {limit}")));
         }
+        // A worker would refuse such a path in embedded files too.
+        if let Some(error) =
+            self.selection.files.keys().find_map(|it| blob::relative_path(it).err())
+        {
+            return Err(self.span.error(format!("{error}, or list it in .drigsignore")).into());
+        }
         if let Err(problem) = self.validate() {
             return self.fall_back(self.span.error(problem).into(), request, session);
         }

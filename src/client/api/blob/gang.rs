@@ -58,4 +58,6 @@ pub struct GangRoots {
     pub kind: BlobKind,
     pub roots: Vec<NodeRoot>,
     pub sequence: u64,
+    /// Whether the trees have the attempt's final state.
+    pub is_final: bool,
 }

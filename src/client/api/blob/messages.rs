@@ -137,6 +137,11 @@ pub enum Operation {
     CommitPart(Commit),
     CommitGang(GangRoots),
     Packages(PackageQuery),
+    /// Tells the leader that an upload of `attempt` did not fit.
+    NoRoom {
+        attempt: AttemptId,
+        cause: String,
+    },
 }
 
 /// How to protect a stored chunk from garbage collection while no job refers to it.

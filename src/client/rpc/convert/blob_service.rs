@@ -33,7 +33,7 @@ message!(Exchange <=> NoteExchange { worker, attempt, note });
 message!(Board <=> GangBoard { peers, snapshot, snapshot_sequence, artifacts_sequence, now: now_ms });
 message!(Peer <=> GangPeer { note, has_ended, has_succeeded, checkpoint_part, artifacts_part, age: age_ms });
 message!(NodeRoot <=> NodeRoot { node, root });
-message!(GangRoots <=> GangRoots { worker, attempt, kind, roots, sequence });
+message!(GangRoots <=> GangRoots { worker, attempt, kind, roots, sequence, is_final: interim });
 message!(PackageQuery <=> PackageQuery { worker, attempt, key, proposal });
 message!(PackageAnswer <=> PackageAnswer { list, last, must_wait });
 
@@ -71,6 +71,7 @@ message!(StorageStatus <=> StorageStatus {
 enumeration!(ChunkHold { Upload, Commit, Release });
 oneof!(Operation <=> blob_peer_request::Operation {
     Hold { owner, hashes, hold },
+    NoRoom { attempt, cause },
     Put { owner, chunks, is_repair },
     Get { owner, hash },
     Commit(commit),

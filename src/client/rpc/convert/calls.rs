@@ -237,7 +237,7 @@ message!(JobFilter + Consistency <=> ListJobsRequest {
 message!(JobPage <=> JobPage { jobs, next });
 message!(JobView <=> JobView in "job." {
     job_id, name, user, queue, status, reason, priority, tasks, nodes, is_array, workers, ended,
-    time_limit_ms, warnings, asleep, command, project, readers, sweep_values,
+    time_limit_ms, warnings, asleep, has_unstored_snapshot, command, project, readers, sweep_values,
     submitted_at: submitted_at_ms,
     started_at: started_at_ms,
     completed_at: completed_at_ms,

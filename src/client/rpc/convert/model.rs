@@ -60,7 +60,7 @@ message!(GpuGrant <=> GpuGrant { gpu, share: share_bytes });
 
 message!(Ending <=> Ending in "ending." {
     reason, exit_code, signal, message, blameless, tail, metrics, results, is_final, cuda_code, lacks_room,
-    blames_peer, failed_before_stop, needed_room, has_output, lacks_directory,
+    blames_peer, failed_before_stop, needed_room, has_output, lacks_directory, has_newer_files,
     grace_ended: grace_ended_ms,
     at: at_ms,
     ran_for: ran_for_ms,

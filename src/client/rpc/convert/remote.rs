@@ -13,7 +13,7 @@ message!(Remote <=> Remote in "remote." {
     files, artifacts, inputs, checkpoint_sync, secrets, ports, service, interactive,
     optional_artifacts, resume, discard_output, resumable, resume_output, file_times, results,
 });
-message!(ResumeOutput <=> ResumeOutput { attempt, prefers_upload });
+message!(ResumeOutput <=> ResumeOutput { attempt, prefers_upload, from_snapshot });
 message!(Resume <=> Resume { job, task });
 message!(Input <=> Input { job, task, path, dest });
 message!(Service <=> JobService {
@@ -39,7 +39,18 @@ message!(BlobCommit <=> blob_change::Commit in "commit." {
 });
 message!(GangCommit <=> blob_change::CommitGang in "commit." {
     attempt, worker, epoch, kind, trees, sequence, gc_epoch,
+    is_final: interim,
 });
+// Older workers and log entries have no mark, and all their commits count as final.
+impl Wire<Option<proto::Interim>> for bool {
+    fn to_proto(&self) -> Option<proto::Interim> {
+        (!self).then_some(proto::Interim {})
+    }
+
+    fn from_proto(mark: Option<proto::Interim>, _: &'static str) -> Result<Self, Malformed> {
+        Ok(mark.is_none())
+    }
+}
 message!(NodeTree <=> blob_change::NodeTree { node, tree });
 message!(LateUpload <=> blob_change::Attach { key, owner, tree, complete, array, gc_epoch });
 message!(BlobCopy <=> blob_change::BlobCopy { from, task, node });
@@ -53,7 +64,8 @@ oneof!(BlobChange <=> blob_change::Kind {
     CommitGang(commit),
     Attach(upload),
     Await { job, reason },
-    Provide { job, copies, warning },
+    Provide { job, copies, warning, output_inputs },
+    NoRoom { attempt, cause },
     Refuse { job, reason },
 });
 

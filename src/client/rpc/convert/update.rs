@@ -28,7 +28,7 @@ message!(QueueLimits <=> QueueLimits in "limits." {
 });
 
 message!(JobUpdate <=> JobUpdate in "update." {
-    priority, max_running, exclude, queue, dependencies, resources, name, comment, artifacts,
+    priority, max_running, exclude, queue, dependencies, resources, name, comment, artifacts, resumable,
     time_limit: time_limit_ms,
     begin: begin_ms,
 });

@@ -39,6 +39,9 @@ pub struct Task {
     /// The [room](Ending::needed_room) for all further attempts, once one has caused a shortage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub needed_room: Option<Box<Room>>,
+    /// The worker that has the directory of the last attempt, if that ran on one node in a copy of an upload.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_worker: Option<WorkerId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -160,6 +163,9 @@ pub struct Ending {
     /// The attempt did not succeed, and has left output files. Set only in a worker's report.
     #[serde(skip)]
     pub has_output: bool,
+    /// This node's directory is whole, and no snapshot of its final state is known to be stored. False after a save that was cut short.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_newer_files: bool,
     /// The program's error on this node usually only follows a failure on another, as a closed connection does.
     #[serde(default, skip_serializing_if = "is_default")]
     pub blames_peer: bool,
@@ -430,6 +436,7 @@ impl Ending {
             lacks_room: false,
             needed_room: None,
             has_output: false,
+            has_newer_files: false,
             blames_peer: false,
             lacks_directory: false,
             grace_ended: None,

@@ -71,7 +71,8 @@ pub struct BlobRef {
     /// The upload's version, chosen by the worker. A delayed commit cannot replace a higher version.
     #[serde(default, skip_serializing_if = "is_default")]
     pub sequence: u64,
-    /// For a log, whether it includes the end of the attempt's output. For output files, whether it has all of them.
+    /// For a log, whether it includes the end of the attempt's output. For output files, whether it has all of them. For a snapshot,
+    /// whether it has the files with which the task's last attempt ended.
     #[serde(default, skip_serializing_if = "is_default")]
     pub complete: bool,
     /// Whether the job that owns this upload is a job array. It is stored here because the job's own record may no longer be in
@@ -93,7 +94,7 @@ pub struct BlobCommit {
     pub tree: TreeRef,
     /// The upload's version. The commit has no effect if a higher version is already stored.
     pub sequence: u64,
-    /// For a log, whether it includes the end of the attempt's output.
+    /// See [`BlobRef::complete`].
     pub complete: bool,
     /// The number of garbage collections that had started when the leader verified that the uploaded data exists. The upload's
     /// commit is rejected if another collection has started since, because it may have deleted that data.
@@ -114,6 +115,9 @@ pub struct GangCommit {
     pub sequence: u64,
     /// See [`BlobCommit::gc_epoch`].
     pub gc_epoch: u64,
+    /// Becomes [`BlobRef::complete`].
+    #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
+    pub is_final: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -156,11 +160,19 @@ pub enum BlobChange {
         job: JobId,
         copies: Vec<BlobCopy>,
         warning: Option<String>,
+        /// See [`OutputState::output_inputs`](crate::model::OutputState::output_inputs).
+        #[serde(default, skip_serializing_if = "is_default")]
+        output_inputs: Vec<JobId>,
     },
     /// Fails a job that cannot get the output files that it awaits.
     Refuse {
         job: JobId,
         reason: String,
+    },
+    /// Records that the quota or the store has no room for a running attempt's snapshot.
+    NoRoom {
+        attempt: AttemptId,
+        cause: String,
     },
 }
 
@@ -178,7 +190,7 @@ pub struct LateUpload {
     pub gc_epoch: u64,
 }
 
-/// Gives a task the upload `from`, as the output files that its attempt 0 has stored on `node`.
+/// Gives a task the upload `from`, as the snapshot or the output files that its attempt 0 has stored on `node`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobCopy {
     pub from: BlobKey,
@@ -213,8 +225,6 @@ pub struct InputTree {
     /// The directory to download into, relative to the job's working directory.
     pub directory: String,
 }
-
-impl BlobChange {}
 
 impl BlobHash {
     pub fn of(bytes: &[u8]) -> BlobHash {
@@ -299,4 +309,8 @@ impl BlobKey {
     pub fn attempt_id(&self) -> AttemptId {
         AttemptId { task: TaskId { job: self.job, index: self.task }, number: self.attempt }
     }
+}
+
+fn yes() -> bool {
+    true
 }

@@ -49,6 +49,9 @@ pub struct Notified {
     pub start: bool,
     /// The time limit that the owner was last warned about. If the limit changes, the owner is warned again.
     pub time_limit: Option<Millis>,
+    /// Whether the owner was told that a snapshot did not fit.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub snapshot: bool,
 }
 
 /// The settings that decide which notifications a [destination](crate::model::Destination) receives.

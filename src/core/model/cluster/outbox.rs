@@ -48,6 +48,10 @@ pub enum NotificationEvent {
         time_limit: Millis,
         ends_at: Timestamp,
     },
+    SnapshotNotStored {
+        job: JobSummary,
+        task: u32,
+    },
     WorkerLost {
         worker: WorkerName,
         /// Number of attempts that were assigned to the lost worker.

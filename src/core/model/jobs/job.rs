@@ -245,6 +245,22 @@ impl Job {
         self.output.as_ref()?.awaited.as_deref()
     }
 
+    /// Whether its owner's inputs from this job are its output files. That depends only on how the job was submitted.
+    pub fn gives_output(&self) -> bool {
+        (self.spec.remote().artifacts.is_empty() && self.spec.may_have_own_dir())
+            || self.output.as_ref().is_some_and(|it| it.gave_output)
+    }
+
+    /// Returns [`OutputState::awaits_end`].
+    pub fn awaits_end(&self) -> bool {
+        self.output.as_ref().is_some_and(|it| it.awaits_end)
+    }
+
+    /// Returns the warning of [`OutputState::unstored`].
+    pub fn snapshot_warning(&self) -> Option<&str> {
+        Some(&self.output.as_ref()?.unstored.as_ref()?.1)
+    }
+
     pub(crate) fn change_output(&mut self, change: impl FnOnce(&mut OutputState)) {
         let mut output = self.output.as_deref().cloned().unwrap_or_default();
         change(&mut output);

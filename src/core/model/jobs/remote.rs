@@ -61,6 +61,9 @@ pub struct ResumeOutput {
     pub attempt: Option<u32>,
     /// Whether a file that the new upload and the old job have both changed is taken from the upload. Otherwise the job fails.
     pub prefers_upload: bool,
+    /// Whether the job starts from the original's present snapshot, instead of waiting for its final files.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub from_snapshot: bool,
 }
 
 /// What the cluster knows about the output files that a job needs or has left.
@@ -71,9 +74,24 @@ pub struct OutputState {
     pub awaited: Option<String>,
     /// The tasks of which an attempt has left output files without succeeding.
     pub left_by: IndexSet,
+    /// Whether the job was given no snapshots at its submission, and gets the original's final state from the leader.
+    #[serde(skip_serializing_if = "is_default")]
+    pub awaits_end: bool,
+    /// The jobs of which this job's inputs are the output files, although they may have artifacts.
+    #[serde(skip_serializing_if = "is_default")]
+    pub output_inputs: Vec<JobId>,
+    /// Whether the job would [give its output files](crate::model::Job::gives_output), had an update not added artifacts.
+    #[serde(skip_serializing_if = "is_default")]
+    pub gave_output: bool,
+    /// The tasks whose last attempt has left [newer files](crate::model::Ending::has_newer_files) than their snapshot on all its workers.
+    #[serde(skip_serializing_if = "is_default")]
+    pub newer_on_workers: IndexSet,
+    /// A task whose newest snapshot did not fit, and the warning about that.
+    #[serde(skip_serializing_if = "is_default")]
+    pub unstored: Option<(u32, String)>,
 }
 
-/// The job whose checkpoints a new job starts with. They are copied at submission, so the two jobs are independent afterwards.
+/// The job whose checkpoints a new job starts with. They are copied, so the two jobs are independent afterwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resume {
     pub job: JobId,

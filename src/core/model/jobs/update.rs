@@ -42,6 +42,8 @@ pub struct JobUpdate {
     /// Paths to add to the job's artifacts.
     #[serde(skip_serializing_if = "is_default")]
     pub artifacts: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub resumable: bool,
 }
 
 /// New values for parts of a job's resource request. `None` keeps a value.
@@ -125,6 +127,9 @@ impl JobUpdate {
                 spec.remote_mut().artifacts.push(path.clone());
             }
         }
+        if self.resumable && !old.remote().resumable {
+            make_resumable(&mut spec)?;
+        }
         self.describe(&mut spec);
         update_world_size(old, &mut spec);
         update_slurm_variables(old, &mut spec);
@@ -192,6 +197,24 @@ impl ResourceUpdate {
         };
         Err(SpecError { field: "gpus", message })
     }
+}
+
+/// Sets what a submission with `--resumable` sets.
+fn make_resumable(spec: &mut JobSpec) -> Check {
+    if !spec.has_files() {
+        return invalid(
+            "resumable",
+            "the job has no upload, so DRIGS did not make its directory; submit it again with --resumable, and --project or --files",
+        );
+    }
+    let remote = spec.remote_mut();
+    remote.resumable = true;
+    let was_synced = std::mem::replace(&mut remote.checkpoint_sync, true);
+    let checkpoint = spec.checkpoint.get_or_insert_default();
+    if was_synced {
+        checkpoint.dir.get_or_insert_with(|| String::from("checkpoints"));
+    }
+    Ok(())
 }
 
 /// Applies one field of a job update to an optional job setting. If the update has no value, the setting is kept. If the value is
@@ -284,6 +307,7 @@ impl fmt::Display for JobUpdate {
             self.name.as_ref().map(|name| format!("name {name}")),
             when(self.comment.is_some(), "comment"),
             when(!self.artifacts.is_empty(), "artifacts"),
+            when(self.resumable, "resumable"),
         ];
         f.write_str(&changes.into_iter().flatten().collect::<Vec<_>>().join(", "))
     }

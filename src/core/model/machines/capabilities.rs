@@ -51,6 +51,8 @@ impl Capabilities {
     pub const OPEN_PORTS: Self = Self(524_288);
     /// What a private service needs. No worker announces it: see [`Worker::offered`](crate::model::Worker::offered).
     pub const PRIVATE_PORTS: Self = Self(1_048_576);
+    /// The worker reads and writes job files as layers, and a running attempt can become resumable. The floor's workers lack it.
+    pub const LAYERS: Self = Self(2_097_152);
     /// The features that depend on the version alone. A leader refuses a worker that lacks one; old log entries have such workers.
     pub const ALL: Self = Self(
         Self::STREAMS.0
@@ -79,6 +81,11 @@ impl Capabilities {
         if self.contains(Self::PRIVATE_PORTS) {
             return String::from(
                 "root, nftables and an account for each user, to keep other users from the service's port; or submit it with --service-open-port",
+            );
+        }
+        if self.contains(Self::LAYERS) {
+            return String::from(
+                "a DRIGS upgrade, because other workers store snapshots and results in a newer format",
             );
         }
         match self.without(Self::UV | Self::PIXI | Self::APPTAINER) {

@@ -2,7 +2,10 @@
 
 use expect_test::expect;
 
-use super::check;
+use super::{
+    Fixture, check,
+    lending::{fixture, run},
+};
 
 #[test]
 fn updates_reach_waiting_jobs_and_deadlines() {
@@ -121,4 +124,21 @@ fn explain_names_each_condition() {
               3.0.1 is starting on a, scheduled 0s ago
         "#]],
     );
+}
+
+#[test]
+fn a_worker_with_layers_rules_out_older_ones_for_a_job_with_snapshots() {
+    let mut it = fixture(
+        "level 34
+         worker old cpus 4 gangs
+         job saves cpus 2 files code 1M resumable
+         job plain cpus 2 files code 1M",
+    );
+    let placed =
+        |it: &Fixture| Vec::from_iter(it.plan(9).placements.iter().map(|it| it.task.job.0));
+    assert_eq!(placed(&it), [1, 2]);
+    run(&mut it, "worker new cpus 1 layers");
+    assert_eq!(placed(&it), [2]);
+    let text = it.explain("1");
+    assert!(text.contains("in a newer format"), "{text}");
 }

@@ -7,7 +7,9 @@ use crate::level::{
     OOM_CAUSES, OVERLAP_LEVEL, PROJECTS_LEVEL, SHARED_CLUSTER_LEVEL, STAGES_LEVEL,
     USABLE_GPUS_LEVEL, WAITING_LEVEL, WORKER_TIMES,
 };
-use crate::level::{COORDINATED_GANGS, ENDING_FIELDS, EXIT_IMPLIES_START, OUTPUT_FILES_LEVEL};
+use crate::level::{
+    COORDINATED_GANGS, ENDING_FIELDS, EXIT_IMPLIES_START, OUTPUT_FILES_LEVEL, SNAPSHOTS_LEVEL,
+};
 use crate::model::{
     Attempt, AttemptId, AttemptStage, Batch, EndReason, Ending, Epoch, GpuFaults, Job, JobId,
     Millis, Part, PartStatus, Placement, Results, Slice, StopReason, Tail, Task, TaskId,
@@ -107,6 +109,7 @@ impl State {
                 given_up: None,
                 unstarted: 0,
                 needed_room: None,
+                last_worker: None,
             }),
             None => Err(Rejection::TaskNotQueued(id)),
         }
@@ -392,6 +395,7 @@ impl State {
             lacks_room: ending.lacks_room && level >= WAITING_LEVEL,
             needed_room: ending.needed_room.filter(|_| level >= OUTPUT_FILES_LEVEL),
             has_output: false,
+            has_newer_files: ending.has_newer_files && level >= SNAPSHOTS_LEVEL,
             blames_peer: ending.blames_peer && level >= COORDINATED_GANGS,
             failed_before_stop: ending.failed_before_stop && level >= COORDINATED_GANGS,
             lacks_directory: ending.lacks_directory && level >= ENDING_FIELDS,
@@ -478,6 +482,10 @@ impl State {
     fn close_attempt(&mut self, id: AttemptId, attempt: Attempt, events: &mut Vec<Event>) {
         let level = self.counters.feature_level;
         self.delete_parts(id);
+        let has_run = attempt.started_at.is_some() && level >= SNAPSHOTS_LEVEL;
+        if has_run {
+            self.record_newest_files(id, &attempt);
+        }
         let mut ending = attempt_outcome(&attempt, self.batch_of(id).steps.is_some(), level);
         let succeeded = ending.reason == EndReason::Success;
         if let Some(refusal) = self.deciding_refusal(&attempt).filter(|_| !succeeded) {
@@ -532,6 +540,16 @@ impl State {
             && !(attempt.stop == Some(StopReason::Preempted) && attempt.is_before_command())
             && attempt.stop != Some(StopReason::Requeue);
         let next = next.filter(|_| !is_fatal && !forbids_requeue);
+        if has_run && job.spec.has_files() {
+            task.last_worker = (attempt.parts.len() == 1).then(|| attempt.parts[0].slice.worker);
+            // A worker that returns from a reboot has the newest files.
+            if job.spec.remote().resumable
+                && ending.reason == EndReason::NodeLost
+                && !ending.lacks_room
+            {
+                task.avoid.retain(|it| Some(*it) != task.last_worker);
+            }
+        }
         // A reinstated attempt was charged when it was given up.
         if !attempt.reinstated {
             let is_wasted = !sleeps && (next.is_some() || ending.is_clusters_fault());
@@ -673,6 +691,7 @@ fn attempt_outcome(attempt: &Attempt, has_steps: bool, level: u32) -> Ending {
         message: outcome_message(attempt, root_cause, level),
         blames_peer: false,
         failed_before_stop: false,
+        has_newer_files: false,
         ..root_cause.clone()
     }
 }

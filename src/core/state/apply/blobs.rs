@@ -5,7 +5,7 @@ use crate::level::{
 };
 use crate::model::{
     BlobChange, BlobCommit, BlobKey, BlobKind, BlobRef, Bytes, EventKind, Hold, JobId, Note,
-    TreeRef, UserName,
+    TaskId, TreeRef, UserName,
 };
 use crate::state::{Outcome, Rejection, State};
 
@@ -26,9 +26,10 @@ impl State {
             BlobChange::CommitGang(commit) => self.commit_gang(commit)?,
             BlobChange::Attach(upload) => self.attach_blob(upload)?,
             BlobChange::Await { job, reason } => self.explain_output_wait(job, reason)?,
-            BlobChange::Provide { job, copies, warning } => {
-                return self.provide_output(job, &copies, warning);
+            BlobChange::Provide { job, copies, warning, output_inputs } => {
+                return self.provide_output(job, &copies, warning, output_inputs);
             }
+            BlobChange::NoRoom { attempt, cause } => self.record_unstored(attempt, &cause),
             BlobChange::Refuse { job, reason } => return self.refuse_output(job, reason),
             BlobChange::Delete { job, kind } => {
                 self.check_deletable(job, kind)?;
@@ -105,15 +106,19 @@ impl State {
         {
             self.drop_unused_copies(attempt.task);
         }
-        self.end_hold_for_room(key.job, kind)
+        self.end_lack_of_room(attempt.task, kind)
     }
 
-    /// Releases a job that was [held](Hold::FOR_ROOM) until the store had room for its artifacts, after an upload of this `kind`.
-    pub(super) fn end_hold_for_room(
+    /// After an upload of this `kind`, ends a [hold](Hold::FOR_ROOM) for the job's artifacts, or the warning about the task's snapshot.
+    pub(super) fn end_lack_of_room(
         &mut self,
-        job: JobId,
+        task: TaskId,
         kind: BlobKind,
     ) -> Result<(), Rejection> {
+        let job = task.job;
+        if kind == BlobKind::Checkpoint {
+            self.change_output(job, |it| _ = it.unstored.take_if(|it| it.0 == task.index));
+        }
         let hold = self.job(job)?.hold.as_ref();
         if kind == BlobKind::Artifacts
             && self.counters.feature_level >= PROTECTION_LEVEL
@@ -158,7 +163,12 @@ impl State {
             return Err(Rejection::JobUnfinished(job));
         }
         let is_input = kind.is_none_or(|it| matches!(it, BlobKind::Artifacts | BlobKind::Output));
-        match self.consumer_of(job).filter(|_| is_input) {
+        let is_needed = |by: &JobId| {
+            is_input
+                || (kind == Some(BlobKind::Checkpoint)
+                    && self.job(*by).is_ok_and(|it| it.awaits_end()))
+        };
+        match self.consumer_of(job).filter(is_needed) {
             Some(by) => Err(Rejection::ArtifactsInUse { job, by }),
             None => Ok(()),
         }

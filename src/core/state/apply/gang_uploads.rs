@@ -1,6 +1,7 @@
 //! Commands that record the [parts](BlobKey::part) of a gang's nodes, and the snapshots and artifacts that are made from them.
 
 use super::blobs::MAX_UPLOADS;
+use crate::level::SNAPSHOTS_LEVEL;
 use crate::model::{
     AttemptId, BlobCommit, BlobKey, BlobKind, BlobRef, Bytes, Collect as _, GangCommit, NodeTree,
     UserName,
@@ -29,7 +30,9 @@ impl State {
     }
 
     pub(super) fn commit_gang(&mut self, commit: GangCommit) -> Result<(), Rejection> {
-        let GangCommit { attempt, worker, epoch, kind, trees, sequence, gc_epoch } = commit;
+        let GangCommit { attempt, worker, epoch, kind, trees, sequence, gc_epoch, is_final } =
+            commit;
+        let complete = is_final || self.counters.feature_level < SNAPSHOTS_LEVEL;
         let (_, job) =
             self.assigned_node(attempt, worker).ok_or(Rejection::StaleAttempt(attempt))?;
         self.worker_at_epoch(worker, epoch)?;
@@ -54,10 +57,10 @@ impl State {
         for (key, tree) in trees {
             let part = self.live_attempt(attempt).and_then(|it| it.parts.get(key.node as usize));
             let (worker, owner, at) = (part.map(|it| it.slice.worker), owner.clone(), self.now());
-            let blob = BlobRef { owner, tree, at, sequence, complete: true, array, worker };
+            let blob = BlobRef { owner, tree, at, sequence, complete, array, worker };
             self.insert_blob(key, blob);
         }
-        self.end_hold_for_room(attempt.task.job, kind)
+        self.end_lack_of_room(attempt.task, kind)
     }
 
     /// Deletes the parts of an attempt that has ended.

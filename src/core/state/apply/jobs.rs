@@ -88,7 +88,9 @@ impl State {
         job.blockers = blockers;
         self.indexes.marked.extend(failed.map(|_| id));
         self.reference_files(id, &job);
-        self.copy_checkpoints(id, &job.spec);
+        if !job.awaits_end() {
+            self.copy_checkpoints(id, &job.spec);
+        }
         let awaited: Vec<JobId> = job.waits_for.keys().copied().collect();
         self.put_job(id, job);
         let mut events = vec![Event::JobSubmitted(id)];

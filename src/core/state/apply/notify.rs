@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use crate::model::{
     DeliveryResults, DeliveryStatus, Destination, DestinationSettings, EncryptedUrl,
     FailureSummary, Gpu, GpuHealth, Job, JobId, JobSummary, Mode, Notification, NotificationEvent,
-    NotifyChange, NotifyEvent, OutboxKey, TaskState, Worker, WorkerId,
+    Notify, NotifyChange, NotifyEvent, OutboxKey, TaskId, TaskState, Worker, WorkerId,
 };
 use crate::state::{Outcome, Rejection, State, notify_query::Route};
 
@@ -60,6 +60,27 @@ impl State {
             }),
         };
         self.notify_owner(&job.clone(), &event);
+    }
+
+    /// Tells the owner once that a snapshot did not fit. A job that asks for no notifications uses only the owner's own destinations.
+    pub(super) fn notify_unstored(&mut self, task: TaskId) {
+        let mut job = self.jobs.get(&task.job).expect("a task's job is in memory").clone();
+        if std::mem::replace(&mut job.notified.get_or_insert_default().snapshot, true) {
+            return;
+        }
+        let event =
+            NotificationEvent::SnapshotNotStored { job: summary(task.job, &job), task: task.index };
+        if job.spec.notify.is_none() {
+            for route in self.routes(&Notify::default(), &job.user) {
+                let is_own =
+                    |it: &Destination| !it.settings.all_users && it.settings.users.len() == 1;
+                if route.1.is_some() || self.destinations.get(&route.0).is_some_and(is_own) {
+                    self.enqueue(route, &event);
+                }
+            }
+        }
+        self.notify_owner(&job, &event);
+        self.put_job(task.job, job);
     }
 
     /// Alerts the admins if a worker's updated record, `new`, shows that it has become unreachable or has a newly quarantined GPU.

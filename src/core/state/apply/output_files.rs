@@ -3,31 +3,41 @@
 use std::sync::Arc;
 
 use super::blobs::MAX_UPLOADS;
-use crate::level::OUTPUT_FILES_LEVEL;
+use crate::level::{OUTPUT_FILES_LEVEL, SNAPSHOTS_LEVEL};
 use crate::model::{
-    BlobCopy, BlobKey, BlobKind, BlobRef, EndReason, Ending, Job, JobId, LateUpload, TaskId,
+    Attempt, AttemptId, BlobCopy, BlobKey, BlobKind, BlobRef, EndReason, Ending, Job, JobId,
+    LateUpload, OutputState, TaskId,
 };
 use crate::state::{Conflict, Event, Outcome, Rejection, State};
 
 impl State {
     /// Makes a new job wait, if it needs output files.
     pub(super) fn await_output(&self, job: &mut Job) {
-        let remote = job.spec.remote();
-        let resumed = remote.resume.filter(|_| remote.resume_output.is_some()).map(|it| it.job);
-        let mut inputs = remote.inputs.iter().map(|it| it.job);
-        if let Some(source) = resumed.or_else(|| inputs.find(|it| self.is_read_by_output(*it))) {
+        let (remote, is_new) = (job.spec.remote(), self.counters.feature_level >= SNAPSHOTS_LEVEL);
+        let resumed = remote.resume.zip(remote.resume_output);
+        // The leader knows the jobs that have left memory.
+        let is_settled = |id| {
+            let has_no_newer = |it: &Job| it.output.iter().all(|it| it.newer_on_workers.is_empty());
+            self.jobs.get(&id).is_some_and(|it| it.is_finished() && has_no_newer(it))
+        };
+        let awaits_end =
+            is_new && resumed.is_some_and(|(it, how)| !how.from_snapshot && !is_settled(it.job));
+        let may_be_output =
+            |it: &JobId| self.is_read_by_output(*it) || (is_new && !self.jobs.contains(it));
+        let input = remote.inputs.iter().map(|it| it.job).find(may_be_output);
+        if let Some(source) = resumed.map(|it| it.0.job).or(input) {
             let reason = format!("waiting until the output files of job {source} are stored");
-            job.change_output(|it| it.awaited = Some(reason));
+            job.change_output(|it| (it.awaited, it.awaits_end) = (Some(reason), awaits_end));
         }
     }
 
-    /// Whether an input from `job` can only be its output files. The leader checks the jobs that have left memory.
+    /// Whether its owner's input from `job` is its output files. The leader checks the jobs that have left memory.
     pub(super) fn is_read_by_output(&self, job: JobId) -> bool {
-        let has_only_output =
-            |it: &Job| it.spec.remote().artifacts.is_empty() && it.spec.may_have_own_dir();
-        self.counters.feature_level >= OUTPUT_FILES_LEVEL
-            && self.blobs_of(job, Some(BlobKind::Artifacts)).next().is_none()
-            && self.jobs.get(&job).is_none_or(has_only_output)
+        let (level, source) = (self.counters.feature_level, self.jobs.get(&job));
+        let ignores_artifacts = level >= SNAPSHOTS_LEVEL && source.is_some();
+        level >= OUTPUT_FILES_LEVEL
+            && (ignores_artifacts || self.blobs_of(job, Some(BlobKind::Artifacts)).next().is_none())
+            && source.is_none_or(Job::gives_output)
     }
 
     pub(super) fn attach_blob(&mut self, upload: LateUpload) -> Result<(), Rejection> {
@@ -74,13 +84,16 @@ impl State {
         id: JobId,
         copies: &[BlobCopy],
         warning: Option<String>,
+        output_inputs: Vec<JobId>,
     ) -> Outcome {
         let Some(mut job) = self.awaiting_job(id)? else { return Ok(Vec::new()) };
         let mut found = Vec::new();
         for &BlobCopy { from, task, node } in copies {
             let blob = self.blobs.get(&from).filter(|it| it.owner == job.user);
             let blob = blob.ok_or(Conflict::DataDeleted(from.job))?.clone();
-            found.push((BlobKey { job: id, kind: BlobKind::Output, task, attempt: 0, node }, blob));
+            let is_snapshot = from.kind == BlobKind::Checkpoint && job.awaits_end();
+            let kind = if is_snapshot { from.kind } else { BlobKind::Output };
+            found.push((BlobKey { job: id, kind, task, attempt: 0, node }, blob));
         }
         if self.blobs.len() - self.blob_index.log_count + found.len() >= MAX_UPLOADS {
             return Err(Rejection::TooManyBlobs(MAX_UPLOADS));
@@ -91,7 +104,9 @@ impl State {
                 self.insert_blob(key, BlobRef { sequence: 0, array, ..blob });
             }
         }
-        job.change_output(|it| it.awaited = None);
+        job.change_output(|it| {
+            (it.awaited, it.awaits_end, it.output_inputs) = (None, false, output_inputs)
+        });
         job.warning = job.warning.or(warning.map(Arc::new));
         let events = Vec::from_iter((!job.is_blocked()).then_some(Event::JobUnblocked(id)));
         self.put_job(id, job);
@@ -115,6 +130,46 @@ impl State {
         if self.counters.feature_level >= OUTPUT_FILES_LEVEL {
             job.change_output(|it| it.left_by.insert(task.index));
             self.put_job(task.job, job);
+        }
+    }
+
+    /// Records whether the snapshot or the workers have the files with which an attempt that has run has ended.
+    pub(super) fn record_newest_files(&mut self, id: AttemptId, attempt: &Attempt) {
+        let snapshot = self.task_blobs(id.task, BlobKind::Checkpoint).filter(|it| it.1.complete);
+        let (own, earlier): (Vec<_>, Vec<_>) =
+            snapshot.map(|(key, it)| (*key, it.clone())).partition(|it| it.0.attempt == id.number);
+        for (key, blob) in earlier {
+            self.delete_blob(key);
+            self.insert_blob(key, BlobRef { complete: false, ..blob });
+        }
+        let is_newer = own.is_empty()
+            && attempt.parts.iter().all(|it| it.ending().is_some_and(|it| it.has_newer_files));
+        self.change_output(id.task.job, |it| match is_newer {
+            true => it.newer_on_workers.insert(id.task.index),
+            false => _ = it.newer_on_workers.remove(id.task.index),
+        });
+    }
+
+    /// Warns the job's owner, until the task has stored a later snapshot.
+    pub(super) fn record_unstored(&mut self, attempt: AttemptId, cause: &str) {
+        if self.is_news_of_no_room(attempt) {
+            let (task, cause) =
+                (attempt.task, String::from_iter(cause.chars().take(Job::MAX_WARNING_CHARS)));
+            let warning = format!(
+                "task {task} cannot store its newest snapshot, so an earlier one stays, if it has any: {cause}"
+            );
+            self.change_output(task.job, |it| it.unstored = Some((task.index, warning)));
+            self.notify_unstored(task);
+        }
+    }
+
+    /// Leaves the job untouched if nothing changes.
+    pub(super) fn change_output(&mut self, id: JobId, change: impl FnOnce(&mut OutputState)) {
+        let old = self.jobs.get(&id).expect("a task's job is in memory");
+        let mut job = old.clone();
+        job.change_output(change);
+        if job.output != old.output {
+            self.put_job(id, job);
         }
     }
 

@@ -89,6 +89,6 @@ impl State {
                 return Ok(input.task.map_or(spec.tasks(), |_| 1) * u64::from(spec.nodes()));
             }
         }
-        if reads_output { Ok(1) } else { Ok(self.input_blobs(input, user)?.len() as u64) }
+        if reads_output { Ok(1) } else { Ok(self.input_blobs(input, user, false)?.len() as u64) }
     }
 }

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use crate::level::SNAPSHOTS_LEVEL;
 use crate::model::{
-    Attempt, Capabilities, Collect as _, Job, JobId, JobSpec, JobUpdate, Millis, TaskId, WorkerId,
+    Attempt, BlobKind, Capabilities, Collect as _, Job, JobId, JobSpec, JobUpdate, Millis, TaskId,
+    WorkerId,
 };
 use crate::state::{Conflict, Event, InvalidValue, Outcome, Rejection, State, Touched};
 
@@ -22,8 +24,15 @@ impl State {
         if has_new_artifacts {
             self.check_new_artifacts(id)?;
         }
+        let becomes_resumable = update.resumable && !old.spec.remote().resumable;
+        if becomes_resumable {
+            self.check_can_become_resumable(id, &old.spec)?;
+        }
         let mut job =
             Job { spec: Arc::new(spec), revision: old.revision.wrapping_add(1), ..old.clone() };
+        if has_new_artifacts && self.counters.feature_level >= SNAPSHOTS_LEVEL {
+            job.change_output(|it| it.gave_output = old.gives_output());
+        }
         if update.dependencies.is_some() {
             self.replace_dependencies(id, &mut job)?;
         }
@@ -35,7 +44,7 @@ impl State {
         }
         self.put_job(id, job);
         self.clear_refusals(id);
-        if has_new_limit || has_new_artifacts {
+        if has_new_limit || has_new_artifacts || becomes_resumable {
             self.refresh_assignments(id);
         }
         Ok(vec![Event::JobUpdated(id)])
@@ -90,6 +99,23 @@ impl State {
             Some((task, _)) => Err(Conflict::FixedArtifacts(*task).into()),
             None => Ok(()),
         }
+    }
+
+    fn check_can_become_resumable(&self, id: JobId, spec: &JobSpec) -> Result<(), Rejection> {
+        let has_begun = self.active_of(id) > 0
+            || spec.remote().resume.is_some()
+            || self.blobs_of(id, Some(BlobKind::Checkpoint)).next().is_some();
+        if spec.remote().checkpoint_sync && has_begun {
+            return Err(Conflict::AlreadySynced(id).into());
+        }
+        for (&task, row) in self.tasks_of(id) {
+            let parts = row.attempt().into_iter().flat_map(|it| &it.parts);
+            let mut workers = parts.filter_map(|it| self.workers.get(&it.slice.worker));
+            if let Some(old) = workers.find(|it| !it.capabilities.contains(Capabilities::LAYERS)) {
+                return Err(Conflict::FixedResumable { task, worker: old.name.clone() }.into());
+            }
+        }
+        Ok(())
     }
 
     /// Checks that a new time limit can be applied to every attempt of the job that is not being stopped.

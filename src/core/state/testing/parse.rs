@@ -146,6 +146,7 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
             let mut ending = ending(&mut words);
             ending.lacks_room = words.take("no-room");
             ending.has_output = words.take("has-output");
+            ending.has_newer_files = words.take("newer");
             ending.needed_room = words.take("needs-memory").then(|| {
                 Box::new(crate::model::Room { memory: Bytes::from_gib(1), ..Default::default() })
             });
@@ -332,6 +333,7 @@ fn worker(words: &mut Words, state: &State) -> Command {
             "docker" => drop(registration.backends.insert(Backend::Docker)),
             "capable" => registration.capabilities = BEFORE_GANGS,
             "gangs" => registration.capabilities = Capabilities::ALL,
+            "layers" => registration.capabilities = Capabilities::ALL | Capabilities::LAYERS,
             "ephemeral" => registration.ephemeral = true,
             "owner" => registration.tenancy = Tenancy::Owned(words.next().into()),
             "personal" => registration.tenancy = Tenancy::Unclaimed,
@@ -457,7 +459,16 @@ fn job_option(spec: &mut JobSpec, word: &str, words: &mut Words) {
         "resume" => {
             let (job, task) = (words.parse(), words.take("task").then(|| words.parse()));
             spec.remote_mut().resume = Some(crate::model::Resume { job, task });
-            spec.remote_mut().resume_output = words.take("output").then(Default::default);
+            spec.remote_mut().resume_output =
+                words.take("output").then(|| crate::model::ResumeOutput {
+                    from_snapshot: words.take("from-snapshot"),
+                    ..Default::default()
+                });
+        }
+        "resumable" => {
+            spec.checkpoint.get_or_insert_default();
+            spec.remote_mut().checkpoint_sync = true;
+            spec.remote_mut().resumable = true;
         }
         "secret" => spec.remote_mut().secrets.push(words.parse()),
         "service" => spec.remote_mut().service.get_or_insert_default().name = words.parse(),
@@ -515,6 +526,8 @@ fn update(words: &mut Words) -> Command {
             "cpus" => update.resources.cpus = Some(words.cpus()),
             "gpus" => update.resources.gpus = Some(words.parse()),
             "nodes" => update.resources.layout = Some(Layout::Nodes(words.parse())),
+            "resumable" => update.resumable = true,
+            "artifacts" => update.artifacts.push(words.parse()),
             "free" => update.dependencies = Some(Default::default()),
             "after" => update.dependencies.get_or_insert_default().jobs.push(dependency(words)),
             "when" => update.dependencies.get_or_insert_default().conditions.push(words.parse()),

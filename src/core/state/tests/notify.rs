@@ -61,6 +61,7 @@ fn deliver(world: &mut World, name: &str) -> String {
         NotificationEvent::TimeLimitNear { job, task, time_limit, .. } => {
             format!("{}.{task} near {time_limit}", job.id)
         }
+        NotificationEvent::SnapshotNotStored { job, task } => format!("{}.{task} unstored", job.id),
         NotificationEvent::WorkerLost { worker, attempts } => format!("{worker} lost {attempts}"),
         NotificationEvent::GpuQuarantined { worker, gpu, .. } => format!("{worker} gpu {gpu}"),
         NotificationEvent::Problem { problem } => problem.headline(),

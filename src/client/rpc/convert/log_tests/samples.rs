@@ -231,9 +231,40 @@ fn remote_samples(
             use drigs_core::model::{GangCommit, NodeTree};
             let BlobCommit { attempt, worker, epoch, kind, tree, sequence, gc_epoch, .. } = commit;
             let trees = vec![NodeTree { node: 1, tree }];
-            let commit = GangCommit { attempt, worker, epoch, kind, trees, sequence, gc_epoch };
+            let commit = GangCommit {
+                attempt,
+                worker,
+                epoch,
+                kind,
+                trees,
+                sequence,
+                gc_epoch,
+                is_final: true,
+            };
             Command::ChangeBlobs(BlobChange::CommitGang(commit))
         }),
+        ("change_blobs_gang_interim", {
+            let BlobCommit { attempt, worker, epoch, kind, sequence, gc_epoch, .. } = commit;
+            let (trees, is_final) = (Vec::new(), false);
+            let commit = drigs_core::model::GangCommit {
+                attempt,
+                worker,
+                epoch,
+                kind,
+                trees,
+                sequence,
+                gc_epoch,
+                is_final,
+            };
+            Command::ChangeBlobs(BlobChange::CommitGang(commit))
+        }),
+        (
+            "change_blobs_no_room",
+            Command::ChangeBlobs(BlobChange::NoRoom {
+                attempt: commit.attempt,
+                cause: "quota".into(),
+            }),
+        ),
         ("change_blobs_attach", {
             let BlobCommit { attempt, tree, complete, gc_epoch, .. } = commit;
             let (key, owner) =
@@ -256,6 +287,7 @@ fn remote_samples(
                 job,
                 copies: vec![copy],
                 warning: Some("w".into()),
+                output_inputs: Vec::new(),
             })
         }),
         (
@@ -761,6 +793,7 @@ fn outcome() -> Ending {
         lacks_room: false,
         needed_room: None,
         has_output: false,
+        has_newer_files: false,
         blames_peer: false,
         lacks_directory: false,
         grace_ended: None,

@@ -5,8 +5,8 @@ use crate::model::{BlobChange, BlobCommit, BlobKind};
 use crate::state::State;
 
 /// Parses `gc EPOCH`, `expire JOB`, `delete JOB KIND|all`, or `[part|gang] KIND ATTEMPT NAME SIZE [and NAME SIZE]... [on WORKER]
-/// [epoch N] [seq N] [gc EPOCH]`. For output files: `attach ATTEMPT OWNER NAME SIZE [partial]`, `await|refuse JOB WORD` or
-/// `provide JOB [from ATTEMPT]`.
+/// [epoch N] [seq N] [gc EPOCH] [final]`. For output files: `attach ATTEMPT OWNER NAME SIZE [partial]`, `await|refuse JOB WORD`,
+/// `no-room ATTEMPT WORD` or `provide JOB [from [snapshot] ATTEMPT] [output-of JOB]`.
 pub(super) fn blob_change(words: &mut Words, state: &State) -> BlobChange {
     let (is_part, is_gang) = (words.take("part"), words.take("gang"));
     let kind = match words.next() {
@@ -27,14 +27,18 @@ pub(super) fn blob_change(words: &mut Words, state: &State) -> BlobChange {
         }
         "await" => return BlobChange::Await { job: words.parse(), reason: words.parse() },
         "refuse" => return BlobChange::Refuse { job: words.parse(), reason: words.parse() },
+        "no-room" => return BlobChange::NoRoom { attempt: words.parse(), cause: words.parse() },
         "provide" => {
             let job = words.parse();
-            let from = words
-                .take("from")
-                .then(|| crate::model::BlobKey::new(BlobKind::Output, words.parse(), 0));
+            let from = words.take("from").then(|| {
+                let kind =
+                    if words.take("snapshot") { BlobKind::Checkpoint } else { BlobKind::Output };
+                crate::model::BlobKey::new(kind, words.parse(), 0)
+            });
+            let output_inputs = Vec::from_iter(words.take("output-of").then(|| words.parse()));
             let copies =
                 Vec::from_iter(from.map(|from| crate::model::BlobCopy { from, task: 0, node: 0 }));
-            return BlobChange::Provide { job, copies, warning: None };
+            return BlobChange::Provide { job, copies, warning: None, output_inputs };
         }
         "delete" => {
             return BlobChange::Delete {
@@ -51,12 +55,14 @@ pub(super) fn blob_change(words: &mut Words, state: &State) -> BlobChange {
     let (worker, epoch) = part(words, state, attempt);
     let sequence = if words.take("seq") { words.parse() } else { 0 };
     let gc_epoch = if words.take("gc") { words.parse() } else { state.counters.gc_epoch };
+    let is_final = words.take("final");
     if is_gang {
         use crate::model::GangCommit;
-        let commit = GangCommit { attempt, worker, epoch, kind, trees, sequence, gc_epoch };
+        let commit =
+            GangCommit { attempt, worker, epoch, kind, trees, sequence, gc_epoch, is_final };
         return BlobChange::CommitGang(commit);
     }
     let commit =
-        BlobCommit { attempt, worker, epoch, kind, tree, sequence, complete: false, gc_epoch };
+        BlobCommit { attempt, worker, epoch, kind, tree, sequence, complete: is_final, gc_epoch };
     if is_part { BlobChange::CommitPart(commit) } else { BlobChange::Commit(commit) }
 }
