@@ -21,7 +21,7 @@ from drigs import laptop
 from drigs.batch import Submission, submit_all
 from drigs.context import Origin, with_context
 from drigs.download import Artifact, extract, reporting_interruption, unchanged
-from drigs.errors import DrigsError, Invalid, JobFailed, NotFound, Unavailable, Unreachable
+from drigs.errors import DrigsError, JobFailed, NotFound, Unavailable, Unreachable
 from drigs.login import SavedUrls, saved_login
 from drigs.models import ComputeDevice, Ended, Job, JobStatus, WorkerInfo, read
 from drigs.names import is_name, job_of, source_with_id, with_ids
@@ -218,8 +218,8 @@ class Client:
         if self._is_laptop:
             laptop.check_settings(changed)
         files = with_project(files, changed) if changed.get("project") else files
-        query = {"resume": resume or None, "from_snapshot": from_snapshot or None, "attempt": attempt, "prefer_upload": prefer_upload or None}
-        return self._send(path, changed, files, strict, idempotency_key, **query)
+        flags = {"resume": resume or None, "from_snapshot": from_snapshot or None, "prefer_upload": prefer_upload or None}
+        return self._send(path, changed, files, strict, idempotency_key, attempt=attempt, **flags)
 
     def submit_many(
         self,

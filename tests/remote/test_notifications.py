@@ -120,6 +120,15 @@ class Notifications(ClusterTest):
     def submit(self, *args):
         return self.cluster.submit(*args, token=self.ann)
 
+    def test_a_snapshot_that_does_not_fit_is_told_to_its_owner_only(self):
+        own, shared = self.webhook("own", "--users", "dora"), self.webhook("shared", "--all-users")
+        self.cluster.drigs("storage", "settings", "--user", "dora", "--quota", "1M")
+        script = "head -c 2M /dev/urandom >$DRIGS_CHECKPOINT_DIR/last.ckpt; sleep 1000"
+        job = self.cluster.submit("--checkpoint-sync", "--", "sh", "-c", script, token=self.cluster.token("dora"))
+        self.addCleanup(self.cluster.drigs, "cancel", job)
+        self.assertIn("has no room for its snapshot", own.wait("snapshot_not_stored", job)[0]["text"])
+        self.assertEqual((shared.received, self.status("shared")["backlog"]), ([], 0))
+
     def test_a_new_leader_delivers_what_the_killed_one_had_not(self):
         chat = self.webhook("chat", "--all-users")
         chat.answering.clear()
