@@ -24,6 +24,9 @@ class QueueTest(ProjectTest):
     def wait_for_snapshot(self, job, text):
         wait_for("the snapshot", lambda: self.cluster.drigs("cp", "--checkpoint", f"{job}:last.ckpt", "-", check=False).stdout == text)
 
+    def wait_for_reason(self, job, text):
+        wait_for(lambda: self.explain(job), lambda: text in self.explain(job))
+
     def signal(self, name):
         for worker in self.workers:
             (worker.dir / "scratch" / name).touch()
@@ -36,7 +39,7 @@ class Ahead(QueueTest):
                 first = self.submit(NEXT_STEP, "--hold", *flags)
                 second = self.resume(first)
                 third = self.client.rerun(str(second), resume=True)
-                wait_for(lambda: self.explain(third), lambda: f"task {second}.0 has not ended" in self.explain(third))
+                self.wait_for_reason(third, f"task {second}.0 has not ended")
                 self.cluster.drigs("release", first)
                 self.assertEqual(self.got(third), ["3"])
 
