@@ -115,14 +115,14 @@ pub async fn from_job(
         stored.select_all(Path::new(path.as_deref().unwrap_or("")), usize::MAX).await?
     {
         let (mut entries, is_first) = (tree.entries(), names.is_empty());
-        while let Some(Entry { path, kind }) = entries.try_next().await?.map(|it| it.entry) {
+        while let Some(Entry { path, kind, .. }) = entries.try_next().await?.map(|it| it.entry) {
             let Ok(below) = path.strip_prefix(&selection.path) else { continue };
             if kind != blob::Kind::Directory && names.insert(below.to_owned()) && !is_first {
                 return Err(refuse(format!(
                     "several nodes of job {job} have stored parts of it; merge them with `drigs cp {input} DIR`, and create it from that directory"
                 )));
             }
-            if (Entry { path: below.to_owned(), kind }).link_destination().is_err() {
+            if Entry::new(below, kind).link_destination().is_err() {
                 return Err(refuse(format!(
                     "the symbolic link `{}` leads out of `{}`; choose a directory that also has its target",
                     path.display(),

@@ -8,7 +8,9 @@ use std::{
 
 use tar::EntryType;
 
-use super::entry::{Entry, Exact, Kind, Limits, Sink, Validator, relative_path};
+use super::entry::{
+    Attributes, Entry, Exact, Kind, Limits, Sink, Validator, relative_path, unix_nanos,
+};
 use super::error::{Error, Result};
 use super::times::FileTimes;
 
@@ -39,10 +41,10 @@ struct Input<'a> {
 /// # Errors
 /// The archive is malformed or truncated, exceeds the limits, or has an unsafe path, a hard link or a special file.
 pub fn read_tar(reader: &mut dyn Read, limits: Limits, sink: &mut dyn Sink) -> Result<()> {
-    read_tar_with_times(reader, limits, sink).map(drop)
+    read_entries(reader, limits, &mut |_| {}, sink)
 }
 
-/// Like [`read_tar`], and returns the times of the files.
+/// Like [`read_tar`], for an upload: the sink gets no attributes, and the times of the files are returned.
 ///
 /// # Errors
 /// As for [`read_tar`].
@@ -52,6 +54,20 @@ pub fn read_tar_with_times(
     sink: &mut dyn Sink,
 ) -> Result<FileTimes> {
     let mut times = FileTimes::default();
+    let mut take = |entry: &mut Entry| {
+        let attributes =
+            entry.attributes.take().filter(|_| matches!(entry.kind, Kind::File { .. }));
+        times.0.extend(attributes.map(|it| (entry.path.clone(), it.time())));
+    };
+    read_entries(reader, limits, &mut take, sink).map(|()| times)
+}
+
+fn read_entries(
+    reader: &mut dyn Read,
+    limits: Limits,
+    edit: &mut dyn FnMut(&mut Entry),
+    sink: &mut dyn Sink,
+) -> Result<()> {
     let budget = Cell::new(MAX_HEADER_BYTES);
     let mut archive = tar::Archive::new(Input { reader, budget: &budget });
     let mut validator = Validator::new(limits);
@@ -59,11 +75,9 @@ pub fn read_tar_with_times(
     for member in archive.entries().map_err(malformed)? {
         let mut member = member.map_err(malformed)?;
         match to_entry(&mut member)? {
-            Some(entry) => {
+            Some(mut entry) => {
                 validator.check(&entry)?;
-                if let (Kind::File { .. }, Some(time)) = (&entry.kind, modified(&mut member)) {
-                    times.0.insert(entry.path.clone(), time);
-                }
+                edit(&mut entry);
                 budget.set(entry.size());
                 let mut contents = member.by_ref().take(entry.size());
                 sink.add(&entry, &mut contents)?;
@@ -73,7 +87,7 @@ pub fn read_tar_with_times(
         }
         budget.set(MAX_HEADER_BYTES);
     }
-    Ok(times)
+    Ok(())
 }
 
 impl<'a> TarWriter<'a> {
@@ -102,19 +116,26 @@ impl Sink for TarWriter<'_> {
         };
         let mut header = tar::Header::new_gnu();
         header.set_entry_type(entry_type);
-        header.set_mode(mode);
+        header.set_mode(entry.attributes.map_or(mode, |it| it.mode));
         header.set_uid(0);
         header.set_gid(0);
-        header.set_mtime(self.mtime);
+        let time =
+            entry.attributes.map(|it| Duration::from_nanos(it.modified.max(0).unsigned_abs()));
+        header.set_mtime(time.map_or(self.mtime, |it| it.as_secs()));
         header.set_size(entry.size());
         let path = &entry.path;
+        let failed = |error| Error::io(format!("cannot archive `{}`", path.display()), error);
+        if let Some(time) = time.filter(|it| it.subsec_nanos() > 0) {
+            let exact = format!("{}.{:09}", time.as_secs(), time.subsec_nanos());
+            self.builder.append_pax_extensions([("mtime", exact.as_bytes())]).map_err(failed)?;
+        }
         let written = match &entry.kind {
             Kind::Symlink { target } => self.builder.append_link(&mut header, path, target),
             Kind::Directory | Kind::File { .. } => {
                 self.builder.append_data(&mut header, path, Exact::new(entry, contents))
             }
         };
-        written.map_err(|error| Error::io(format!("cannot archive `{}`", path.display()), error))
+        written.map_err(failed)
     }
 }
 
@@ -187,7 +208,10 @@ fn to_entry(member: &mut tar::Entry<'_, Input<'_>>) -> Result<Option<Entry>> {
             )));
         }
     };
-    Ok(Some(Entry { path, kind }))
+    // An archive does not say where a file has holes.
+    let (mode, holes) = (member.header().mode().unwrap_or(0o644) & 0o777, member.size());
+    let at = |it| Attributes { modified: unix_nanos(it), mode, holes, ..Attributes::default() };
+    Ok(Some(Entry { path, kind, attributes: modified(member).map(at) }))
 }
 
 /// Returns a member's modification time. Only the pax format has fractions of a second.

@@ -171,7 +171,7 @@ impl Merger<'_> {
         }
         (self.source_path, self.task) = (reader.path, reader.task);
         if self.source_path.as_os_str().is_empty() {
-            self.add(&Entry { path: PathBuf::new(), kind: Kind::Directory }, &mut io::empty())?;
+            self.add(&Entry::new("", Kind::Directory), &mut io::empty())?;
         }
         let walked = (reader.read)(self)?;
         self.report.refused.extend(walked.refused);
@@ -193,7 +193,7 @@ impl Sink for Merger<'_> {
                 entry.path.display()
             ))
         })?;
-        let mut renamed = Entry { path: below.to_owned(), kind: entry.kind.clone() };
+        let mut renamed = entry.at(below);
         if let Kind::Symlink { target } = &entry.kind
             && renamed.link_destination().is_err()
         {
@@ -210,7 +210,7 @@ impl Sink for Merger<'_> {
             return Ok(());
         }
         if !self.seen.insert(self.seen.hasher().hash_one(below)) {
-            if entry.kind != Kind::Directory && entry.path != Path::new(super::SNAPSHOT_MANIFEST) {
+            if entry.kind != Kind::Directory {
                 let message = format!(
                     "several nodes of the job have a file at `{}`; copied only the first node's file. Select another node with --node",
                     entry.path.display()

@@ -2,7 +2,6 @@
 
 use std::{
     io::{self, Read as _},
-    ops::Range,
     path::PathBuf,
 };
 
@@ -25,8 +24,6 @@ pub struct Download {
     contents: BlockingReader,
     /// The offset of the next byte to read, within the concatenated contents of all files in the snapshot.
     position: u64,
-    /// The files that `contents` lacks.
-    pub(super) omitted: Vec<Range<u64>>,
 }
 
 impl Download {
@@ -44,7 +41,7 @@ impl Download {
         let (sender, entries) = mpsc::channel(QUEUED_ENTRIES);
         let (contents, feed) = blocking_reader(contents);
         let feed = future::join(forward(listing, sender), feed).map(|_| ()).boxed();
-        (Download { path, entries, contents, position, omitted: Vec::new() }, feed)
+        (Download { path, entries, contents, position }, feed)
     }
 
     /// Adds the downloaded files, directories and links to `sink`, under their full paths in the snapshot.
@@ -59,11 +56,6 @@ impl Download {
             }
             io::copy(&mut self.contents.by_ref().take(offset - self.position), &mut io::sink())
                 .map_err(|error| Error::reading(&entry.path, error))?;
-            if self.omitted.contains(&(offset..offset + entry.size())) {
-                sink.add(&entry, &mut io::empty())?;
-                self.position = offset + entry.size();
-                continue;
-            }
             let mut contents = self.contents.by_ref().take(entry.size());
             sink.add(&entry, &mut contents)?;
             self.position = offset + entry.size() - contents.limit();

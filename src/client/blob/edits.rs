@@ -9,13 +9,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use futures::TryStreamExt as _;
-use serde::Deserialize;
-
 use super::entry::{Entry, Kind, Sink, copy_contents};
 use super::error::{Error, Result};
-use super::output::{Manifest, Origin, read_json};
-use super::snapshot::{SNAPSHOT_ARTIFACTS, SNAPSHOT_MANIFEST, checkpoint_path};
+use super::layer::{Content, Item, Layer};
+use super::snapshot::{SNAPSHOT_ARTIFACTS, checkpoint_path};
 use super::tree::Tree;
 use drigs_core::model::{Collect as _, JobSpec};
 
@@ -38,37 +35,6 @@ pub struct Versions(BTreeMap<PathBuf, Version>);
 /// The original and the new version of each edit.
 #[derive(Debug, Default)]
 pub struct Edits(BTreeMap<PathBuf, [Option<Version>; 2]>);
-
-/// A tree from which a working directory is restored.
-#[derive(Debug)]
-pub struct Layer {
-    tree: Tree,
-    layout: Layout,
-    /// What the job has deleted, and the links that the tree lacks.
-    others: BTreeMap<PathBuf, Option<Version>>,
-    /// For each file and directory of the tree, whether an earlier attempt wrote it. If that is not known, it may have.
-    inherited: Vec<bool>,
-}
-
-#[derive(Debug)]
-enum Layout {
-    WorkingDir,
-    /// `synced` is the result of [`synced_dir`].
-    Snapshot {
-        synced: Option<PathBuf>,
-    },
-}
-
-impl Layout {
-    /// Returns the path in the working directory of a tree's entry, if it belongs there.
-    fn place(&self, stored: &Path) -> Option<PathBuf> {
-        let Layout::Snapshot { synced } = self else { return Some(stored.to_owned()) };
-        match stored.strip_prefix(SNAPSHOT_ARTIFACTS) {
-            Ok(artifact) => Some(artifact.to_owned()),
-            Err(_) => Some(synced.as_ref()?.join(checkpoint_path(stored)?)),
-        }
-    }
-}
 
 impl Versions {
     /// Reads the whole tree.
@@ -118,6 +84,10 @@ impl Edits {
         self.0.keys().cloned().into_set()
     }
 
+    fn touched<'a>(&self, layers: &'a [Layer]) -> Vec<(&'a PathBuf, &'a Item)> {
+        layers.iter().flat_map(|it| &it.items).filter(|it| self.0.contains_key(it.0)).collect()
+    }
+
     /// Adds files that are new, and whose contents do not matter.
     pub fn add(&mut self, paths: impl IntoIterator<Item = PathBuf>) {
         self.0.extend(paths.into_iter().map(|it| (it, [None, Some(Version::Unknown)])));
@@ -129,11 +99,9 @@ impl Edits {
     /// A tree cannot be read.
     pub async fn shared_with(&self, layers: &[Layer]) -> Result<BTreeSet<PathBuf>> {
         let mut found = BTreeMap::new();
-        for layer in layers.iter().filter(|_| !self.0.is_empty()) {
-            for (path, (left, _)) in layer.versions(&|it| self.0.contains_key(it)).await? {
-                let is_equal = left.is_some() && left == self.0[&path][1];
-                *found.entry(path).or_insert(true) &= is_equal;
-            }
+        for (path, item) in self.touched(layers) {
+            let left = Version::of(item).await?;
+            *found.entry(path.clone()).or_insert(true) &= left.is_some() && left == self.0[path][1];
         }
         Ok(found.into_iter().filter(|it| it.1).map(|it| it.0).collect())
     }
@@ -144,15 +112,12 @@ impl Edits {
     /// [`Error::Refused`] names the conflicts and the ways out. Otherwise a tree cannot be read.
     pub async fn check(&self, layers: &[Layer], original: impl std::fmt::Display) -> Result<()> {
         let mut conflicts = BTreeSet::new();
-        for layer in layers.iter().filter(|_| !self.0.is_empty()) {
-            for (path, (left, is_inherited)) in
-                layer.versions(&|it| self.0.contains_key(it)).await?
-            {
-                // The user may only have removed a fetched copy of a file that an earlier job wrote.
-                let loses_output = is_inherited && self.0[&path][1].is_none();
-                if loses_output || !self.0[&path].contains(&left) {
-                    conflicts.insert(path);
-                }
+        for (path, item) in self.touched(layers) {
+            // The user may only have removed a fetched copy of a file that an earlier job wrote.
+            let loses_output =
+                item.attributes.is_some_and(|it| it.is_inherited) && self.0[path][1].is_none();
+            if loses_output || !self.0[path].contains(&Version::of(item).await?) {
+                conflicts.insert(path);
             }
         }
         let Some(first) = conflicts.first() else { return Ok(()) };
@@ -168,69 +133,31 @@ impl Edits {
     }
 }
 
-impl Layer {
-    /// `manifest` is that of the tree.
-    pub fn of_output(tree: Tree, manifest: Option<&Manifest>) -> Layer {
-        let deleted = manifest.iter().flat_map(|it| it.origin.deleted_paths()).map(|it| (it, None));
-        let links = manifest.iter().flat_map(|it| &it.links);
-        let links = links.map(|(path, to)| (path.into(), Some(Version::Link(to.into()))));
-        let inherited = manifest.iter().flat_map(|it| &it.attributes).map(|it| it.2).collect();
-        Layer {
-            tree,
-            layout: Layout::WorkingDir,
-            others: deleted.chain(links).into_map(),
-            inherited,
-        }
+impl Version {
+    /// Reads a file's contents. A deletion has no version.
+    pub(super) async fn of(item: &Item) -> Result<Option<Version>> {
+        Ok(Some(match &item.content {
+            Content::Directory => Version::Directory,
+            Content::File(it) => Version::File(it.hash().await?),
+            Content::Symlink(target) => Version::Link(target.clone()),
+            Content::Deleted => return Ok(None),
+        }))
     }
+}
 
-    /// Reads a tree of the snapshot with which the task `index` of `spec` starts.
-    ///
-    /// # Errors
-    /// The tree cannot be read.
-    pub async fn of_snapshot(tree: Tree, spec: &JobSpec, index: u32) -> Result<Layer> {
-        #[derive(Deserialize)]
-        struct Known {
-            origin: Option<Origin>,
-        }
-        let manifest = tree.last_file(Path::new(SNAPSHOT_MANIFEST)).await?;
-        let Known { origin } = read_json(&tree, manifest).await?;
-        let others = origin.iter().flat_map(Origin::deleted_paths).map(|it| (it, None)).into_map();
-        let layout = Layout::Snapshot { synced: synced_dir(spec, index) };
-        Ok(Layer { tree, layout, others, inherited: Vec::new() })
-    }
-
-    /// Returns what the layer puts at the `wanted` paths of the working directory. `None` is a deletion. The flag is that of
-    /// [`Self::inherited`].
-    pub(super) async fn versions(
-        &self,
-        wanted: &(dyn Fn(&Path) -> bool + Sync),
-    ) -> Result<BTreeMap<PathBuf, (Option<Version>, bool)>> {
-        let others = self.others.iter().filter(|it| wanted(it.0));
-        let mut found = others.map(|(path, it)| (path.clone(), (it.clone(), false))).into_map();
-        let (mut entries, mut inherited) = (self.tree.entries(), self.inherited.iter());
-        while let Some(listed) = entries.try_next().await? {
-            let Entry { path, kind } = listed.entry;
-            let is_inherited =
-                !matches!(kind, Kind::Symlink { .. }) && *inherited.next().unwrap_or(&true);
-            let Some(path) = self.layout.place(&path).filter(|it| wanted(it)) else {
-                continue;
-            };
-            let version = match kind {
-                Kind::Directory => Version::Directory,
-                Kind::Symlink { target } => Version::Link(target),
-                Kind::File { size, .. } => {
-                    let mut hasher = blake3::Hasher::new();
-                    let mut pieces = self.tree.read(listed.offset..listed.offset + size);
-                    while let Some(piece) = pieces.try_next().await? {
-                        hasher.update(&piece);
-                    }
-                    Version::File(hasher.finalize())
-                }
-            };
-            found.insert(path, (Some(version), is_inherited));
-        }
-        Ok(found)
-    }
+/// Returns what the `snapshot` with which the task `index` of `spec` starts puts into its working directory. Any of that may be inherited.
+pub fn in_working_dir(snapshot: &Layer, spec: &JobSpec, index: u32) -> Layer {
+    let synced = synced_dir(spec, index);
+    let mut layer = snapshot.select(|stored| match stored.strip_prefix(SNAPSHOT_ARTIFACTS) {
+        Ok(artifact) => Some(artifact.to_owned()),
+        Err(_) => Some(synced.as_ref()?.join(checkpoint_path(stored)?)),
+    });
+    layer
+        .items
+        .values_mut()
+        .flat_map(|it| &mut it.attributes)
+        .for_each(|it| it.is_inherited = true);
+    layer
 }
 
 /// Returns the directory that the snapshots of the task `index` mirror, if that is in its working directory.

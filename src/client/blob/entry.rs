@@ -2,14 +2,20 @@
 
 use std::{
     collections::HashSet,
+    ffi::OsString,
+    fs::Metadata,
     hash::BuildHasher as _,
     io::{self, Read},
-    os::unix::ffi::OsStrExt as _,
+    os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
     path::{Component, Path, PathBuf},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
+
+use serde::{Deserialize, Serialize};
 
 use super::chunk_ref::ChunkRef;
 use super::error::{Error, Result};
+use super::layer::about::About;
 use drigs_core::model::Bytes;
 
 /// Maximum length of a path or link target in bytes: Linux's `PATH_MAX` without the terminator.
@@ -24,6 +30,33 @@ pub struct Entry {
     /// The entry's path, relative to the transferred directory.
     pub path: PathBuf,
     pub kind: Kind,
+    /// Without them, a new file gets the current time and the umask's permissions.
+    pub attributes: Option<Attributes>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attributes {
+    /// In nanoseconds since the Unix epoch.
+    pub modified: i64,
+    pub mode: u32,
+    /// The node that wrote it.
+    pub node: u32,
+    /// Whether an earlier attempt wrote it.
+    pub is_inherited: bool,
+    /// Shared by the hard links to one file of one node, and otherwise 0.
+    pub inode: u64,
+    /// How many of a file's bytes take no disk space, at most.
+    pub holes: u64,
+}
+
+/// What a [layer](super::Layer) has besides its listing. This is a stored format.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Description {
+    /// The symbolic links whose targets a listing cannot have, with those targets.
+    pub links: Vec<(OsString, OsString, Option<Attributes>)>,
+    pub deleted: Vec<OsString>,
+    pub about: About,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +81,9 @@ pub trait Sink {
     fn add_stored(&mut self, _entries: &[&Entry], _chunks: &[ChunkRef]) -> Result<bool> {
         Ok(false)
     }
+
+    /// Gives an upload its description. Other sinks ignore it.
+    fn describe(&mut self, _description: Description) {}
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -68,7 +104,49 @@ pub struct Validator {
     links: HashSet<u64>,
 }
 
+impl Attributes {
+    pub fn of(file: &Metadata) -> Attributes {
+        Attributes {
+            modified: file.modified().map_or(0, unix_nanos),
+            mode: file.mode() & 0o777,
+            holes: file.len().saturating_sub(file.blocks() * 512),
+            ..Attributes::default()
+        }
+    }
+
+    pub fn time(&self) -> SystemTime {
+        let distance = Duration::from_nanos(self.modified.unsigned_abs());
+        if self.modified < 0 { UNIX_EPOCH - distance } else { UNIX_EPOCH + distance }
+    }
+}
+
+/// Times outside the years 1678 to 2262 are moved to these limits.
+pub fn unix_nanos(at: SystemTime) -> i64 {
+    let nanos = |it: Duration| i64::try_from(it.as_nanos()).unwrap_or(i64::MAX);
+    at.duration_since(UNIX_EPOCH).map_or_else(|it| -nanos(it.duration()), nanos)
+}
+
+impl Description {
+    /// Whether a listing can have `entry`. If not, the description gets it.
+    pub fn admit(&mut self, entry: &Entry) -> bool {
+        let Kind::Symlink { target } = &entry.kind else { return true };
+        let is_outside = entry.link_destination().is_err();
+        self.links.extend(
+            is_outside.then(|| (entry.path.clone().into(), target.into(), entry.attributes)),
+        );
+        !is_outside
+    }
+}
+
 impl Entry {
+    pub fn new(path: impl Into<PathBuf>, kind: Kind) -> Entry {
+        Entry { path: path.into(), kind, attributes: None }
+    }
+
+    pub fn at(&self, path: impl Into<PathBuf>) -> Entry {
+        Entry { path: path.into(), kind: self.kind.clone(), attributes: self.attributes }
+    }
+
     /// Returns the size of a file, and 0 for other entries.
     pub fn size(&self) -> u64 {
         match self.kind {

@@ -1,9 +1,10 @@
 //! Extracts transferred files into a directory, and never writes outside it.
 
 use std::{
+    collections::BTreeMap,
     fs::File,
-    io::{self, Read, Write as _},
-    os::unix::fs::PermissionsExt as _,
+    io::{self, Read},
+    os::unix::fs::{FileExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
 };
 
@@ -13,14 +14,14 @@ use cap_std::fs::{
 use rustix::fs::OFlags;
 use uuid::Uuid;
 
-use super::entry::{Entry, Kind, Limits, Sink, Validator, copy_contents};
+use super::entry::{Attributes, Entry, Kind, Limits, Sink, Validator, copy_contents};
 use super::error::{Error, Result};
 use super::walk::open_child;
 
 /// Extracts files into a temporary directory inside the destination, and moves them into place when all have arrived. Dropping the
 /// extractor earlier leaves the destination as it was.
 ///
-/// It never writes through a symbolic link. New files get the umask's permissions and at most the executable bit of their source.
+/// It never writes through a symbolic link. A replaced file keeps its read and write permissions, and an existing directory its attributes.
 #[derive(Debug)]
 pub struct Extractor {
     pub(super) destination: Dir,
@@ -29,13 +30,24 @@ pub struct Extractor {
     validator: Validator,
     /// The open parent directory of the last extracted file. It is cached because the next file usually goes there too.
     current: Option<(PathBuf, Dir)>,
+    /// See [`Extractor::replacing`].
+    is_exact: bool,
+    /// The directories get their attributes last, because those may forbid writing.
+    directories: BTreeMap<PathBuf, Attributes>,
+    /// The first name of each file with several, by its node, inode and time.
+    names: BTreeMap<(u32, u64, i64), PathBuf>,
 }
+
+/// The unit in which files have holes.
+const BLOCK: usize = 4096;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Pass {
     /// The first pass of moving extracted files into place. It finds conflicts, and changes nothing in the destination.
     Prepare,
     Move,
+    /// The only pass of a [replacing](Extractor::replacing) extraction.
+    Replace,
 }
 
 impl Extractor {
@@ -50,13 +62,27 @@ impl Extractor {
         dir.create_dir_with(&temporary_name, DirBuilder::new().mode(0o700)).map_err(failed)?;
         let temporary = open_subdir(dir, Path::new(&temporary_name)).map_err(failed)?;
         let validator = Validator::new(limits);
-        Ok(Extractor { destination, temporary, temporary_name, validator, current: None })
+        Ok(Extractor {
+            destination,
+            temporary,
+            temporary_name,
+            validator,
+            current: None,
+            is_exact: false,
+            directories: BTreeMap::new(),
+            names: BTreeMap::new(),
+        })
     }
 
-    /// Lets the extractor create symbolic links that point outside the destination directory. This is needed for job files that
-    /// were submitted as an archive inside the job spec, because such archives may contain these links.
+    /// Lets the extractor create symbolic links that point outside the destination directory, as a job's own directory may have.
     pub fn allow_external_links(mut self) -> Extractor {
         self.validator.allow_external_links = true;
+        self
+    }
+
+    /// Makes each path exactly what is sent, and replaces whatever is in the way.
+    pub fn replacing(mut self) -> Extractor {
+        self.is_exact = true;
         self
     }
 
@@ -69,9 +95,42 @@ impl Extractor {
     ///
     /// # Errors
     /// A directory would replace something else or the reverse, or a file cannot be moved.
-    pub fn finish(self) -> Result<()> {
-        merge(&self.temporary, &self.destination, Path::new(""), Pass::Prepare)?;
-        merge(&self.temporary, &self.destination, Path::new(""), Pass::Move)
+    pub fn finish(mut self) -> Result<()> {
+        let Extractor { destination, temporary, directories, is_exact, .. } = &mut self;
+        directories.retain(|path, _| *is_exact || !destination.exists(path));
+        for pass in if *is_exact { &[Pass::Replace][..] } else { &[Pass::Prepare, Pass::Move] } {
+            merge(temporary, destination, Path::new(""), *pass)?;
+        }
+        directories.iter().rev().try_for_each(|(path, it)| {
+            let set = destination.open(path).and_then(|dir| set_attributes(&dir.into_std(), it));
+            set.map_err(|error| Error::writing(path, error))
+        })
+    }
+
+    /// Adds a file whose contents `write` supplies.
+    ///
+    /// # Errors
+    /// As for [`create_file`](Self::create_file), or `write` fails.
+    pub fn add_with(
+        &mut self,
+        entry: &Entry,
+        write: impl FnOnce(&File) -> Result<()>,
+    ) -> Result<()> {
+        let failed = |error| Error::writing(&entry.path, error);
+        if let Some(it) = entry.attributes.filter(|it| it.inode != 0) {
+            let first = self.names.entry((it.node, it.inode, it.modified));
+            let first = first.or_insert_with(|| entry.path.clone()).clone();
+            if first != entry.path {
+                self.prepare(entry)?;
+                return self
+                    .temporary
+                    .hard_link(first, &self.temporary, &entry.path)
+                    .map_err(failed);
+            }
+        }
+        let file = self.create_file(entry)?;
+        write(&file)?;
+        entry.attributes.map_or(Ok(()), |it| set_attributes(&file, &it)).map_err(failed)
     }
 
     /// Creates the empty file for `entry`, open for reading and writing. The caller writes its contents.
@@ -129,6 +188,7 @@ impl Sink for Extractor {
         let failed = |error| Error::writing(&entry.path, error);
         match &entry.kind {
             Kind::Directory => {
+                self.directories.extend(entry.attributes.map(|it| (entry.path.clone(), it)));
                 let (dir, name) = self.prepare(entry)?;
                 create_dir(dir, name).map(drop).map_err(failed)
             }
@@ -136,10 +196,20 @@ impl Sink for Extractor {
                 let (dir, name) = self.prepare(entry)?;
                 dir.symlink_contents(target, name).map_err(failed)
             }
-            Kind::File { .. } => {
-                let mut file = self.create_file(entry)?;
-                copy_contents(entry, contents, &mut |data| file.write_all(data).map_err(failed))
-            }
+            Kind::File { size, .. } => self.add_with(entry, |file| {
+                let (has_holes, mut offset) = (entry.attributes.is_some_and(|it| it.holes > 0), 0);
+                copy_contents(entry, contents, &mut |data| {
+                    let start = offset;
+                    offset += data.len() as u64;
+                    let written = if has_holes {
+                        write_sparse(file, data, start)
+                    } else {
+                        file.write_all_at(data, start)
+                    };
+                    written.map_err(failed)
+                })?;
+                if has_holes { file.set_len(*size).map_err(failed) } else { Ok(()) }
+            }),
         }
     }
 }
@@ -147,6 +217,37 @@ impl Sink for Extractor {
 impl Drop for Extractor {
     fn drop(&mut self) {
         let _ = self.destination.remove_dir_all(&self.temporary_name);
+    }
+}
+
+/// Writes `data` at `offset`, except for the blocks that have only zeros.
+fn write_sparse(file: &File, data: &[u8], mut offset: u64) -> io::Result<()> {
+    let (head, rest) = data.split_at(data.len().min(offset.wrapping_neg() as usize % BLOCK));
+    let blocks = [head].into_iter().chain(rest.chunks(BLOCK));
+    let blocks = Vec::from_iter(blocks.map(|it| (it.len(), *it == [0; BLOCK][..it.len()])));
+    let mut left = data;
+    for run in blocks.chunk_by(|a, b| a.1 == b.1) {
+        let piece;
+        (piece, left) = left.split_at(run.iter().map(|it| it.0).sum());
+        file.write_all_at(if run[0].1 { &[] } else { piece }, offset)?;
+        offset += piece.len() as u64;
+    }
+    Ok(())
+}
+
+fn set_attributes(file: &File, attributes: &Attributes) -> io::Result<()> {
+    let mode = std::fs::Permissions::from_mode(attributes.mode & 0o777);
+    match file.set_modified(attributes.time()).and_then(|()| file.set_permissions(mode)) {
+        // A shared directory may belong to another user, or be on a file system without these attributes.
+        Err(it)
+            if matches!(
+                it.kind(),
+                io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported
+            ) =>
+        {
+            Ok(())
+        }
+        result => result,
     }
 }
 
@@ -164,6 +265,12 @@ fn merge(from: &Dir, to: &Dir, parent: &Path, pass: Pass) -> Result<()> {
                 merge(&from, &open_subdir(to, &name).map_err(failed)?, &path, pass)?;
                 continue;
             }
+            Ok(old) if pass == Pass::Replace && old.is_dir() => {
+                to.remove_dir_all(&name).map_err(failed)?
+            }
+            Ok(_) if pass == Pass::Replace && new.is_dir() => {
+                to.remove_file(&name).map_err(failed)?
+            }
             Ok(old) if new.is_dir() || !(old.is_file() || old.is_symlink()) => {
                 return Err(Error::Refused(format!(
                     "`{}` exists in the destination and is not a {}; remove it, or choose another destination",
@@ -177,7 +284,7 @@ fn merge(from: &Dir, to: &Dir, parent: &Path, pass: Pass) -> Result<()> {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
             Ok(_) | Err(_) => {}
         }
-        if pass == Pass::Move {
+        if pass != Pass::Prepare {
             from.rename(&name, to, &name).map_err(failed)?;
         }
     }

@@ -208,7 +208,7 @@ pub fn decode_entry(buffer: &mut BytesMut) -> Result<Option<Entry>> {
         }
     };
     buffer.advance(ENTRY_HEADER_LEN + names_len);
-    Ok(Some(Entry { path, kind }))
+    Ok(Some(Entry::new(path, kind)))
 }
 
 /// Reports corrupt data unless `condition` holds.

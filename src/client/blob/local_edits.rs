@@ -9,9 +9,10 @@ use std::{
 use cap_std::fs::Dir;
 
 use super::copy::Placement;
-use super::edits::{Layer, Version};
+use super::edits::Version;
 use super::error::{Error, Result};
 use super::extract::Extractor;
+use super::layer::Layer;
 use super::stored::{StoredFiles, StoredFilter};
 use crate::api::{Api, BlobFilter, Consistency, ErrorKind};
 use drigs_core::model::{BlobKind, JobId};
@@ -106,9 +107,11 @@ impl CopiedUpload {
                 let is_wanted =
                     |it: &Path| copies.get(it).is_some_and(|all| all.iter().any(|it| differs(it)));
                 let mut kept = Vec::new();
-                for (source, (uploaded, _)) in
-                    Layer::of_output(tree, None).versions(&is_wanted).await?
-                {
+                for (source, item) in Layer::listed(tree).await?.items {
+                    if !is_wanted(&source) {
+                        continue;
+                    }
+                    let uploaded = Version::of(&item).await?;
                     let is_unchanged = |it: &PathBuf| version(extracted, it).ok() == uploaded;
                     kept.extend(
                         copies[&source]

@@ -12,10 +12,10 @@ use bytes::Bytes;
 use fastcdc::v2020::FastCDC;
 use zstd::bulk::Compressor;
 
-use super::entry::{Entry, Sink, Validator, copy_contents};
+use super::entry::{Description, Entry, Sink, Validator, copy_contents};
 use super::error::{Error, Result};
 use super::format::{self, ChunkRef, MAX_INDEX_REFS, Root, Summary};
-use super::trailer;
+use super::layer::trailer::Trailer;
 use crate::api::blob::MAX_CHUNK_SIZE;
 use drigs_core::model::BlobHash;
 
@@ -48,8 +48,7 @@ pub struct Packer<'a> {
     validator: Validator,
     listing: Sequence,
     contents: Sequence,
-    /// How many of the last entries have the name of the [`trailer`].
-    trailing: usize,
+    trailer: Trailer,
 }
 
 /// A byte sequence that is being split into chunks: either a snapshot's file listing or its concatenated file contents.
@@ -86,13 +85,13 @@ impl<'a> Packer<'a> {
             validator: Validator::default(),
             listing: Sequence::default(),
             contents,
-            trailing: 0,
+            trailer: Trailer::default(),
         })
     }
 
     pub fn write_entry(&mut self, entry: &Entry) -> Result<()> {
         self.validator.check(entry)?;
-        self.trailing = if trailer::has_name(entry) { self.trailing + 1 } else { 0 };
+        self.trailer.add(entry);
         self.listing.write(&format::encode_entry(entry), LISTING_CHUNK_SIZE, &mut self.encoder)
     }
 
@@ -101,9 +100,7 @@ impl<'a> Packer<'a> {
     }
 
     pub fn finish(mut self) -> Result<Summary> {
-        if self.trailing == 1 {
-            trailer::write(&[], &mut self)?;
-        }
+        std::mem::take(&mut self.trailer).write(&mut self)?;
         self.listing.finish(LISTING_CHUNK_SIZE, &mut self.encoder)?;
         self.contents.finish(CONTENTS_CHUNK_SIZE, &mut self.encoder)?;
         let root = Root {
@@ -136,6 +133,10 @@ impl Sink for Packer<'_> {
         entries.iter().try_for_each(|entry| self.write_entry(entry))?;
         chunks.iter().try_for_each(|chunk| self.contents.push(*chunk, &mut self.encoder))?;
         Ok(true)
+    }
+
+    fn describe(&mut self, description: Description) {
+        self.trailer.description = Some(description);
     }
 }
 

@@ -12,7 +12,6 @@ use utoipa::ToSchema;
 use super::copy::Source;
 use super::entry::{Entry, Kind};
 use super::error::{Error, Result};
-use super::output::Manifest;
 use super::tree::{Selection, Store, Tree};
 use crate::api::{Api, BlobFilter, Consistency, ErrorKind, blob::Scope};
 use drigs_core::model::{BlobHash, BlobKey, BlobKind, JobId, Timestamp};
@@ -319,8 +318,7 @@ impl StoredFiles {
             let store = store.clone();
             async move {
                 let tree = Tree::open(&store, root).await?;
-                let may_have_manifest = key.kind == BlobKind::Output;
-                Ok((key, if may_have_manifest { Manifest::split(tree).await?.0 } else { tree }))
+                Ok((key, if key.kind == BlobKind::Files { tree } else { tree.describe().await?.0 }))
             }
         });
         opening.buffered(CONCURRENT_TREES).boxed()

@@ -36,7 +36,7 @@ impl FileTimes {
     pub async fn upload(&self, store: &Store) -> Result<TreeRef> {
         let bytes = self.encode();
         let kind = Kind::File { size: bytes.len() as u64, executable: false };
-        let entry = Entry { path: "times".into(), kind };
+        let entry = Entry::new("times", kind);
         let progress = Progress::default();
         let (summary, ()) =
             upload(store, &progress, move |it| it.add(&entry, &mut &bytes[..])).await?;

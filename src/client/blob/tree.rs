@@ -1,7 +1,7 @@
 //! Reads a [tree](drigs_core::model::TreeRef), and verifies every chunk against its hash.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
@@ -12,12 +12,12 @@ use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream, stre
 use tokio_util::task::AbortOnDropHandle;
 
 use super::download::Download;
-use super::entry::{Kind, Sink as _, Validator, relative_path};
+use super::entry::{Attributes, Description, Kind, Sink as _, Validator, relative_path};
 use super::error::{Error, Result};
 use super::format::{self, ChunkRef, Listed, Root, Summary, ensure};
+use super::layer::{trailer, v1};
 use super::pack::{Chunk, Packer, Sequence};
 use super::thread::{on_thread, run_with};
-use super::trailer;
 use crate::api::blob::ChunkStore;
 use drigs_core::model::BlobHash;
 
@@ -38,7 +38,9 @@ pub struct Tree {
     root: Arc<Root>,
     summary: Summary,
     /// Whether the last entry is a manifest of release 0.7.0, which is not listed.
-    pub(super) has_old_manifest: bool,
+    has_old_manifest: bool,
+    /// One for each entry, once the tree is [described](Self::describe).
+    attributes: Arc<[Option<Attributes>]>,
 }
 
 /// The result of looking up a path in a stored snapshot: a file or directory, and where its data is.
@@ -49,15 +51,6 @@ pub struct Selection {
     pub is_file: bool,
     /// The byte range of the selected files within the concatenation of all files in the snapshot.
     pub range: Range<u64>,
-}
-
-/// A file of a tree.
-#[derive(Clone, Debug)]
-pub struct StoredFile {
-    /// Its place within the concatenation of all files in the tree.
-    pub range: Range<u64>,
-    /// A hash of its chunks' hashes. Files with the same ID have the same contents, in any tree.
-    pub id: BlobHash,
 }
 
 /// A tree that is derived from a stored one, and is not stored itself.
@@ -78,7 +71,46 @@ impl Tree {
     pub async fn open(store: &Store, hash: BlobHash) -> Result<Tree> {
         let root = Root::decode(&fetch(store.clone(), hash).await?)?;
         let summary = root.summary(hash);
-        Ok(Tree { store: store.clone(), summary, root: Arc::new(root), has_old_manifest: false })
+        Ok(Tree {
+            store: store.clone(),
+            summary,
+            root: Arc::new(root),
+            has_old_manifest: false,
+            attributes: Arc::default(),
+        })
+    }
+
+    /// Reads the trailer of a layer, so that its entries have their attributes. Not for an upload, whose last file could pass for an
+    /// old manifest.
+    ///
+    /// # Errors
+    /// The listing or the trailer cannot be read.
+    pub async fn describe(mut self) -> Result<(Tree, Description)> {
+        let (mut entries, mut last, mut count, size) = (self.entries(), None, 0, self.summary.size);
+        while let Some(listed) = entries.try_next().await? {
+            (last, count) = (Some(listed), count + 1);
+        }
+        let read = |start: u64| {
+            let pieces = self.read(start..size.min(start + trailer::MAX_BYTES));
+            pieces.map_ok(Vec::from).try_concat()
+        };
+        let end = last.as_ref().map_or(0, |it| it.offset + it.entry.size());
+        let found = match last {
+            _ if count < self.summary.entries && end == size => None,
+            _ if count < self.summary.entries => {
+                let invalid = || Error::Corrupt("the description of the files is not valid".into());
+                Some(trailer::decode(&read(end).await?).ok_or_else(invalid)?)
+            }
+            Some(Listed { entry, offset }) if v1::may_be_manifest(&entry) => {
+                let entries: Vec<_> = self.entries().map_ok(|it| it.entry).try_collect().await?;
+                let found = v1::convert(&entries, &read(offset).await?);
+                self.has_old_manifest = found.is_some();
+                found
+            }
+            _ => None,
+        };
+        let (description, attributes) = found.unwrap_or_default();
+        Ok((Tree { attributes: attributes.into(), ..self }, description))
     }
 
     pub fn summary(&self) -> Summary {
@@ -93,6 +125,7 @@ impl Tree {
             validator: Validator::default(),
             expected: self.summary,
             has_old_manifest: self.has_old_manifest,
+            attributes: self.attributes.clone(),
             peeked: None,
         };
         stream::try_unfold(listing, Listing::next).boxed()
@@ -132,20 +165,6 @@ impl Tree {
         )))
     }
 
-    /// Returns the place of the last regular file at exactly `path`. Unlike [`select`](Self::select), it follows no links.
-    ///
-    /// # Errors
-    /// There is no such file, or the listing cannot be read.
-    pub async fn last_file(&self, path: &Path) -> Result<Range<u64>> {
-        let (mut entries, mut found) = (self.entries(), None);
-        while let Some(Listed { entry, offset }) = entries.try_next().await? {
-            if entry.path == path && matches!(entry.kind, Kind::File { .. }) {
-                found = Some(offset..offset + entry.size());
-            }
-        }
-        found.ok_or_else(|| Error::NotFound(format!("`{}` does not exist", path.display())))
-    }
-
     /// Downloads the file or directory at `path`. `receive` consumes the download on a thread of its own.
     ///
     /// # Errors
@@ -159,52 +178,12 @@ impl Tree {
         run_with(feed, on_thread(move || receive(download))).await
     }
 
-    /// Downloads the whole tree like [`download`](Self::download), except for the contents of the files at the ascending ranges
-    /// `omitted`. The sink gets those entries without contents.
-    ///
-    /// # Errors
-    /// A chunk is unavailable or corrupt, or `receive` fails.
-    pub async fn download_except<T: Send + 'static>(
+    /// Lists the chunks that hold `range` of the contents, each with the part of it that does.
+    pub(super) fn chunks_of(
         &self,
-        omitted: Vec<Range<u64>>,
-        receive: impl FnOnce(Download) -> Result<T> + Send + 'static,
-    ) -> Result<T> {
-        let starts = [0].into_iter().chain(omitted.iter().map(|it| it.end));
-        let ends = omitted.iter().map(|it| it.start).chain([self.summary.size]);
-        let gaps: Vec<_> = starts.zip(ends).map(|(start, end)| self.read(start..end)).collect();
-        let contents = stream::iter(gaps).flatten().boxed();
-        let (mut download, feed) = Download::new(PathBuf::new(), self.entries(), 0, contents);
-        download.omitted = omitted;
-        run_with(feed, on_thread(move || receive(download))).await
-    }
-
-    /// Returns the `count` largest files that have at least `min_size` bytes.
-    ///
-    /// # Errors
-    /// The listing or an index cannot be read.
-    pub async fn largest_files(&self, min_size: u64, count: usize) -> Result<Vec<StoredFile>> {
-        let (mut entries, mut largest) = (self.entries(), BTreeSet::new());
-        while let Some(Listed { entry, offset }) = entries.try_next().await? {
-            if entry.size() >= min_size
-                && largest.insert((entry.size(), offset))
-                && largest.len() > count
-            {
-                largest.pop_first();
-            }
-        }
-        let mut files = Vec::new();
-        for (size, offset) in largest.into_iter().rev() {
-            let (range, mut pieces) = (offset..offset + size, Vec::new());
-            let mut chunks = self.chunks_in(&self.root.contents, &range);
-            while let Some((chunk, part)) = chunks.try_next().await? {
-                pieces.extend(
-                    [&chunk.hash.0[..], &part.start.to_le_bytes(), &part.end.to_le_bytes()]
-                        .concat(),
-                );
-            }
-            files.push(StoredFile { range, id: BlobHash::of(&pieces) });
-        }
-        Ok(files)
+        range: &Range<u64>,
+    ) -> BoxStream<'static, Result<(ChunkRef, Range<u64>)>> {
+        self.chunks_in(&self.root.contents, range)
     }
 
     /// Reads part of the concatenated contents of the files. The range may extend past their end.
@@ -268,7 +247,7 @@ impl Tree {
         range: Range<u64>,
         made: &mut BTreeMap<BlobHash, Bytes>,
     ) -> Result<Vec<ChunkRef>> {
-        let (mut parts, mut chunks) = (self.chunks_in(&self.root.contents, &range), Vec::new());
+        let (mut parts, mut chunks) = (self.chunks_of(&range), Vec::new());
         while let Some((mut chunk, part)) = parts.try_next().await?.filter(|_| !range.is_empty()) {
             if part != (0..chunk.size) {
                 let data =
@@ -372,6 +351,7 @@ struct Listing {
     validator: Validator,
     expected: Summary,
     has_old_manifest: bool,
+    attributes: Arc<[Option<Attributes>]>,
     peeked: Option<Listed>,
 }
 
@@ -402,7 +382,9 @@ impl Listing {
         let Summary { size, entries, .. } = self.expected;
         let offset = self.validator.size;
         loop {
-            if let Some(entry) = format::decode_entry(&mut self.buffer)? {
+            if let Some(mut entry) = format::decode_entry(&mut self.buffer)? {
+                entry.attributes =
+                    self.attributes.get(self.validator.entries as usize).copied().flatten();
                 self.validator.check(&entry)?;
                 let fits = self.validator.size <= size && self.validator.entries <= entries;
                 ensure(

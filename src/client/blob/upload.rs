@@ -119,7 +119,7 @@ pub async fn append(
         };
         let mut packer = Packer::new(contents, &mut output)?;
         let kind = Kind::File { size, executable: false };
-        packer.write_entry(&Entry { path: name.into(), kind })?;
+        packer.write_entry(&Entry::new(name, kind))?;
         packer.write_contents(&data)?;
         packer.finish()?
     };

@@ -11,7 +11,7 @@ use std::{
 use cap_std::{ambient_authority, fs::Dir};
 use rustix::fs::{Mode, OFlags};
 
-use super::entry::{Entry, Kind, Limits, Sink, Validator, relative_path};
+use super::entry::{Attributes, Entry, Kind, Limits, Sink, Validator, relative_path};
 use super::error::{Error, Result};
 use super::links::{Requested, Root, skipped_link};
 
@@ -42,7 +42,7 @@ pub struct Walked {
 }
 
 /// Walks directories in sorted order, and adds their files to the destination of a transfer. Symbolic links are sent as links.
-/// Unlike [`walk`], it refuses a link that is absolute or leaves the transfer.
+/// Unlike [`walk`], it sends no attributes, and refuses a link that is absolute or leaves the transfer.
 pub struct Walker<'a> {
     sink: &'a mut dyn Sink,
     options: WalkOptions,
@@ -151,11 +151,15 @@ impl<'a> Walker<'a> {
             note(&mut self.walked.refused, error.to_string());
             return Ok(());
         }
-        let entry = |kind| Entry { path: path.to_owned(), kind };
+        let is_job = self.origin.is_some();
+        let entry = |kind, it: &Metadata| Entry {
+            attributes: is_job.then(|| Attributes::of(it)),
+            ..Entry::new(path, kind)
+        };
         match open(parent, name) {
             Ok(Opened::Directory(file, before)) => {
                 if !path.as_os_str().is_empty() {
-                    self.add(&entry(Kind::Directory), &mut io::empty())?;
+                    self.add(&entry(Kind::Directory, &before), &mut io::empty())?;
                 }
                 let dir = Dir::from_std_file(file);
                 for name in self.list(&dir, path)? {
@@ -168,7 +172,7 @@ impl<'a> Walker<'a> {
             Ok(Opened::File(mut file, before)) => {
                 let kind =
                     Kind::File { size: before.len(), executable: before.mode() & 0o100 != 0 };
-                self.add(&entry(kind), &mut file)?;
+                self.add(&entry(kind, &before), &mut file)?;
                 self.check_unchanged(&file, &before, path)?;
             }
             Ok(Opened::Symlink(target)) => self.add_link(path, &target)?,
@@ -193,7 +197,7 @@ impl<'a> Walker<'a> {
     }
 
     fn add_link(&mut self, path: &Path, target: &Path) -> Result<()> {
-        let link = |target| Entry { path: path.to_owned(), kind: Kind::Symlink { target } };
+        let link = |target| Entry::new(path, Kind::Symlink { target });
         let unchanged = link(target.to_owned());
         match (unchanged.link_destination(), &self.origin) {
             (Ok(_), _) => self.add(&unchanged, &mut io::empty())?,

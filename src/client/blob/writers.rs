@@ -1,66 +1,78 @@
 //! Finds the files that processes have open or mapped for writing. Such a file can be unfinished, and can change without a new
-//! [`Stamp`](super::Stamp). Only the processes that the caller may inspect in `/proc` are seen, and of those only `pids` if that is given.
+//! [`Stamp`](super::Stamp). Only the processes that the caller may inspect in `/proc` are seen.
 
-use drigs_core::model::Collect as _;
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    ffi::OsStr,
+    collections::BTreeMap,
+    ffi::{OsStr, OsString},
     fs,
     os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
     path::{Path, PathBuf},
 };
 
-/// The files to look for, each by its inode number and its name. Paths and device numbers differ between mounts.
-pub type Files<'a> = BTreeSet<(u64, &'a OsStr)>;
+/// How a file is written, from the most harmless way to the least.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Access {
+    Appended,
+    Open,
+    Mapped,
+}
 
-/// Returns the inode numbers of the open files, and for each whether all its writers only append.
-pub fn open(files: &Files<'_>, pids: Option<&[i32]>) -> BTreeMap<u64, bool> {
-    let names = files.iter().map(|it| it.1).into_set();
-    let inspect = |process: &Path, link: fs::DirEntry| {
-        // The link's permissions show the descriptor's access mode.
-        link.metadata().ok().filter(|it| it.mode() & 0o200 != 0)?;
-        // Compare names first, because a `stat` of an unrelated file can hang.
-        let name = *names.get(fs::read_link(link.path()).ok()?.file_name()?)?;
-        let (inode, _) = files.get(&(fs::metadata(link.path()).ok()?.ino(), name))?;
-        let info = fs::read_to_string(process.join("fdinfo").join(link.file_name())).ok()?;
-        let flags = info
-            .lines()
-            .find_map(|it| i32::from_str_radix(it.strip_prefix("flags:")?.trim(), 8).ok());
-        Some((
-            *inode,
-            flags.is_some_and(|it| it.cast_unsigned() & rustix::fs::OFlags::APPEND.bits() != 0),
-        ))
+/// Returns the inode numbers of those `files` that `pids`, or any processes, write. Each file has its inode number and its name, because
+/// paths and device numbers differ between mounts.
+pub fn find<'a>(
+    files: impl Iterator<Item = (u64, &'a OsStr)>,
+    pids: Option<&[i32]>,
+) -> BTreeMap<u64, Access> {
+    // The process and descriptor of each open file, or the inode of a mapped one.
+    let mut named = BTreeMap::<OsString, Vec<Result<(PathBuf, OsString), u64>>>::new();
+    let mut add = |path: &Path, it| {
+        named.entry(path.file_name().unwrap_or_default().into()).or_default().push(it)
     };
-    let mut found = BTreeMap::new();
-    for process in processes(files, pids) {
-        for (inode, appends) in list(&process.join("fd")).filter_map(|it| inspect(&process, it)) {
-            *found.entry(inode).or_insert(true) &= appends;
+    for pid in pids.map_or_else(|| crate::proc::pids().collect(), <[i32]>::to_vec) {
+        let process = PathBuf::from(format!("/proc/{pid}"));
+        for link in fs::read_dir(process.join("fd")).into_iter().flatten().flatten() {
+            // The link's permissions show the descriptor's access mode.
+            if link.metadata().is_ok_and(|it| it.mode() & 0o200 != 0)
+                && let Ok(path) = fs::read_link(link.path())
+            {
+                add(&path, Ok((process.clone(), link.file_name())));
+            }
         }
+        let maps = fs::read(process.join("maps")).unwrap_or_default();
+        maps.split(|it| *it == b'\n')
+            .filter_map(shared_mapping)
+            .for_each(|(path, inode)| add(path, Err(inode)));
+    }
+    let mut found = BTreeMap::new();
+    // Names are compared first, because a `stat` of an unrelated file can hang.
+    for (inode, name) in files {
+        let all = named.get(name).into_iter().flatten().filter_map(|it| match it {
+            Ok((process, fd)) => access(process, fd, inode),
+            Err(mapped) => (*mapped == inode).then_some(Access::Mapped),
+        });
+        let worst = all.max().max(found.get(&inode).copied());
+        found.extend(worst.map(|it| (inode, it)));
     }
     found
 }
 
-/// Returns the inode numbers of the files that have a shared, writable mapping. It compares names as bytes, which
-/// [`proc`](crate::proc) cannot.
-pub fn mapped(files: &Files<'_>, pids: Option<&[i32]>) -> BTreeSet<u64> {
-    let inspect = |line: &[u8]| {
-        let mut fields = line.splitn(6, |it| *it == b' ');
-        fields.nth(1).filter(|it| matches!(it, [_, b'w', _, b's']))?;
-        let inode = str::from_utf8(fields.nth(2)?).ok()?.parse().ok()?;
-        let name = Path::new(OsStr::from_bytes(fields.next()?)).file_name()?;
-        files.contains(&(inode, name)).then_some(inode)
-    };
-    let maps = processes(files, pids).filter_map(|it| fs::read(it.join("maps")).ok());
-    maps.flat_map(|it| Vec::from_iter(it.split(|byte| *byte == b'\n').filter_map(inspect)))
-        .into_set()
+fn access(process: &Path, fd: &OsStr, inode: u64) -> Option<Access> {
+    fs::metadata(process.join("fd").join(fd)).ok().filter(|it| it.ino() == inode)?;
+    let info = fs::read_to_string(process.join("fdinfo").join(fd)).ok()?;
+    let flags = info
+        .lines()
+        .find_map(|it| u32::from_str_radix(it.strip_prefix("flags:")?.trim(), 8).ok())?;
+    Some(if flags & rustix::fs::OFlags::APPEND.bits() == 0 {
+        Access::Open
+    } else {
+        Access::Appended
+    })
 }
 
-fn processes(files: &Files<'_>, pids: Option<&[i32]>) -> impl Iterator<Item = PathBuf> + use<> {
-    let all = || crate::proc::pids().collect();
-    let pids = if files.is_empty() { Vec::new() } else { pids.map_or_else(all, <[i32]>::to_vec) };
-    pids.into_iter().map(|it| format!("/proc/{it}").into())
-}
-
-fn list(dir: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
-    fs::read_dir(dir).into_iter().flatten().flatten()
+/// Parses a line of `maps` as bytes, which [`proc`](crate::proc) cannot.
+fn shared_mapping(line: &[u8]) -> Option<(&Path, u64)> {
+    let mut fields = line.splitn(6, |it| *it == b' ');
+    fields.nth(1).filter(|it| matches!(it, [_, b'w', _, b's']))?;
+    let inode = str::from_utf8(fields.nth(2)?).ok()?.parse().ok()?;
+    Some((Path::new(OsStr::from_bytes(fields.next()?)), inode))
 }

@@ -136,6 +136,7 @@ impl GrantedTrees {
 
 async fn derive(node: &Arc<Node>, ((owner, root), private): &Granted) -> Result<Chunks, ApiError> {
     let tree = Tree::open(&walk::reader_of(node.clone(), owner.clone()), *root).await?;
+    let tree = if is_default(private) { tree } else { tree.describe().await?.0 };
     let uploads = match private.uploads {
         Some((task, kind)) => Some((UploadedPaths::of(node, owner, task).await?, kind)),
         None => None,

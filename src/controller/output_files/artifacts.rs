@@ -3,13 +3,12 @@
 use std::{path::Path, sync::Arc};
 
 use super::keeper::{Keeper, Obstacle, last_attempt};
-use super::trees::combine;
 use crate::history::runs::Run;
 use drigs_client::api::{
     blob::ChunkStore,
     output_files::{Uploaded, WorkerRequest},
 };
-use drigs_client::blob::{self, Tree, output::Manifest};
+use drigs_client::blob::{self, Layer, Tree};
 use drigs_core::model::{BlobKey, BlobKind, TaskId, UserName};
 
 /// What the artifacts of a task lack.
@@ -68,14 +67,15 @@ async fn add_node(
         }
         uploaded => uploaded?,
     };
-    let mut trees = vec![Tree::open(&store, uploaded.root).await?];
-    if trees[0].summary().entries == 0 {
+    let new = Layer::read(&store, uploaded.root).await?;
+    if new.items.is_empty() {
         return Ok(uploaded);
     }
-    if let Some(old) = keeper.stored(key) {
-        trees.push(Tree::open(&store, old.tree.root).await?);
-    }
-    keeper.storage.attach(key, combine(&store, &trees, &|path| Some(path)).await?, true).await?;
+    let old = match keeper.stored(key) {
+        Some(old) => Layer::read(&store, old.tree.root).await?,
+        None => Layer::default(),
+    };
+    keeper.storage.attach(key, Layer::merge([new, old]).store(&store).await?, true).await?;
     Ok(uploaded)
 }
 
@@ -89,8 +89,8 @@ async fn from_store(
     let Some(stored) = keeper.stored(BlobKey::new(BlobKind::Output, run.attempt, run.node)) else {
         return Ok(None);
     };
-    let (tree, manifest) = Manifest::split(Tree::open(store, stored.tree.root).await?).await?;
-    if !manifest.is_some_and(|it| it.covers(paths)) {
+    let (tree, description) = Tree::open(store, stored.tree.root).await?.describe().await?;
+    if !description.about.covers(paths) {
         return Ok(None);
     }
     let (mut named, mut missing) = (Vec::new(), Vec::new());
@@ -101,6 +101,10 @@ async fn from_store(
         }
     }
     let is_named = |path: &Path| named.iter().any(|it| path.starts_with(it));
-    let root = combine(store, &[tree], &|path| is_named(path).then_some(path)).await?;
+    let root = Layer::listed(tree)
+        .await?
+        .select(|it| is_named(it).then(|| it.into()))
+        .store(store)
+        .await?;
     Ok(Some(Uploaded { root, missing, notes: Vec::new() }))
 }

@@ -22,7 +22,7 @@ use drigs_client::api::{
     output_files::{Description, Uploaded, WorkerRequest},
     stream::{StreamRequest, StreamTarget},
 };
-use drigs_client::blob::{self, Tree, output::Manifest};
+use drigs_client::blob::{self, Tree};
 use drigs_core::model::{BlobKey, BlobKind, BlobRef, Collect as _, TaskId, UserName};
 use drigs_core::state::Rejection;
 
@@ -114,7 +114,7 @@ impl Keeper {
             if old.complete {
                 return Ok(key);
             }
-            let manifest = Manifest::split(self.open(&old).await?).await?.1.unwrap_or_default();
+            let manifest = self.open(&old).await?.describe().await?.1.about;
             if manifest.covers(&paths) {
                 return Ok(key);
             }

@@ -13,7 +13,7 @@ use drigs_client::api::{
         AttemptOutput, MAX_LISTED_FILES, OutputFile, OutputFilter, OutputPlace, OutputReport,
     },
 };
-use drigs_client::blob::{self, Kind, output::Manifest};
+use drigs_client::blob::{self, Kind};
 use drigs_core::model::{BlobKey, BlobKind, BlobRef, Bytes};
 use drigs_core::state::Rejection;
 
@@ -97,7 +97,7 @@ async fn read_stored(
     path: &str,
     entry: &mut AttemptOutput,
 ) -> blob::Result<()> {
-    let mut all = Manifest::split(keeper.open(stored).await?).await?.0.entries();
+    let mut all = keeper.open(stored).await?.describe().await?.0.entries();
     while let Some(found) = all.try_next().await?.map(|it| it.entry) {
         entry.place = OutputPlace::Store;
         if let Kind::File { size, .. } = found.kind {

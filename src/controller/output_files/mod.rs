@@ -6,7 +6,6 @@ mod keeper;
 mod listing;
 mod requests;
 mod sources;
-mod trees;
 mod waiting;
 
 use std::{

@@ -1,7 +1,6 @@
 //! Checks and stores the output files that other jobs and datasets read.
 
 use super::keeper::{self, Keeper, Obstacle, last_attempt};
-use super::trees::combine;
 use crate::{
     calls::replica::invalid,
     history::runs::{self, Run},
@@ -9,7 +8,7 @@ use crate::{
 };
 use drigs_client::{
     api::ApiError,
-    blob::{Tree, checkpoint_path},
+    blob::{Layer, checkpoint_path},
 };
 use drigs_core::model::{BlobKey, BlobKind, Input, Job, JobId, JobSpec, TaskId, UserName};
 use drigs_core::state::{Rejection, State};
@@ -112,10 +111,10 @@ async fn store_snapshot(keeper: &Keeper, run: &Run, owner: &UserName) -> Result<
         let all = state.task_blobs(run.attempt.task, BlobKind::Checkpoint);
         Vec::from_iter(all.filter(|it| it.0.node == run.node).map(|it| it.1.tree.root))
     });
-    let (store, mut trees) = (keeper.storage.writer(owner.clone())?, Vec::new());
+    let (store, mut layer) = (keeper.storage.writer(owner.clone())?, Layer::default());
     if let Some(root) = shares.last() {
-        trees.push(Tree::open(&store, *root).await?);
+        layer = Layer::read(&store, *root).await?.select(|it| checkpoint_path(it).map(Into::into));
     }
     let key = BlobKey::new(BlobKind::Output, run.attempt, run.node);
-    Ok(keeper.storage.attach(key, combine(&store, &trees, &checkpoint_path).await?, true).await?)
+    Ok(keeper.storage.attach(key, layer.store(&store).await?, true).await?)
 }

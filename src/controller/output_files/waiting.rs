@@ -16,8 +16,8 @@ use super::{
 use crate::history::runs::{self, Run};
 use drigs_client::api::{ErrorKind, output_files::choose_attempt};
 use drigs_client::blob::{
-    edits::{Edits, Layer, Versions},
-    output::Manifest,
+    Layer,
+    edits::{Edits, Versions, in_working_dir},
 };
 use drigs_core::level::SNAPSHOTS_LEVEL;
 use drigs_core::model::{
@@ -379,12 +379,12 @@ impl Resumption<'_> {
         let given = given.filter_map(|it| Some((it.0, keeper.stored(it.0)?)));
         let mut layers = Vec::new();
         for (key, blob) in Vec::from_iter(given.chain(copied)) {
-            let tree = keeper.open(&blob).await?;
-            layers.push(if key.kind == BlobKind::Checkpoint {
-                Layer::of_snapshot(tree, &self.job.spec, new).await?
+            let layer = Layer::read(&keeper.storage.reader(blob.owner), blob.tree.root).await?;
+            let is_snapshot = key.kind == BlobKind::Checkpoint;
+            layers.push(if is_snapshot {
+                in_working_dir(&layer, &self.job.spec, new)
             } else {
-                let (tree, manifest) = Manifest::split(tree).await?;
-                Layer::of_output(tree, manifest.as_ref())
+                layer
             });
         }
         let name =

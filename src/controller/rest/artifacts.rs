@@ -270,7 +270,7 @@ pub(super) fn archive(
             if let Some(path) = warnings_file.filter(|_| !skipped.is_empty()) {
                 let text = serde_json::json!(skipped).to_string();
                 let kind = blob::Kind::File { size: text.len() as u64, executable: false };
-                archive.add(&Entry { path, kind }, &mut text.as_bytes())?;
+                archive.add(&Entry::new(path, kind), &mut text.as_bytes())?;
             }
             archive.finish()
         });

@@ -8,11 +8,6 @@ use drigs_core::model::AttemptId;
 const PARTIAL: &str = ".drigs-partial-";
 const INCOMPLETE: &str = ".incomplete-";
 
-/// Returns a name for a file that is about to be renamed into place.
-pub fn partial() -> String {
-    format!("{PARTIAL}{:032x}", rand::random::<u128>())
-}
-
 /// Returns the name under which a restore sets the checkpoint `name` aside.
 pub fn incomplete(name: &str) -> String {
     format!("{INCOMPLETE}{:08x}-{:.200}", rand::random::<u32>(), name.replace('/', "-"))

@@ -81,8 +81,7 @@ impl Sink for Contents {
     fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> blob::Result<()> {
         let path = entry.path.strip_prefix(&self.base).unwrap_or(&entry.path);
         if !path.as_os_str().is_empty() {
-            let entry = Entry { path: path.to_owned(), kind: entry.kind.clone() };
-            self.extractor.add(&entry, contents)?;
+            self.extractor.add(&entry.at(path), contents)?;
             self.bytes.fetch_add(entry.size(), Relaxed);
         }
         Ok(())

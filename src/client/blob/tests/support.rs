@@ -13,7 +13,7 @@ impl Sink for Vec<Item> {
             bytes.extend_from_slice(data);
             Ok(())
         })?;
-        self.push((entry.clone(), bytes));
+        self.push((Entry::new(&entry.path, entry.kind.clone()), bytes));
         Ok(())
     }
 }
@@ -21,21 +21,21 @@ impl Sink for Vec<Item> {
 pub fn file(path: impl AsRef<Path>, data: impl Into<Vec<u8>>) -> Item {
     let data = data.into();
     let kind = Kind::File { size: data.len() as u64, executable: false };
-    (Entry { path: path.as_ref().into(), kind }, data)
+    (Entry::new(path.as_ref(), kind), data)
 }
 
 pub fn link(path: &str, target: &str) -> Item {
-    (Entry { path: path.into(), kind: Kind::Symlink { target: target.into() } }, Vec::new())
+    (Entry::new(path, Kind::Symlink { target: target.into() }), Vec::new())
 }
 
 pub fn directory(path: &str) -> Item {
-    (Entry { path: path.into(), kind: Kind::Directory }, Vec::new())
+    (Entry::new(path, Kind::Directory), Vec::new())
 }
 
 /// Returns the entries of the golden tree: one of each kind, in sorted order.
 pub fn sample() -> Vec<Item> {
     use std::os::unix::ffi::OsStrExt as _;
-    let script = Entry { path: "run".into(), kind: Kind::File { size: 2, executable: true } };
+    let script = Entry::new("run", Kind::File { size: 2, executable: true });
     vec![
         directory("empty"),
         directory("out"),

@@ -10,7 +10,7 @@ use super::support::{Item, add_all, assert_fails, damaged, file, link, noise, sa
 use crate::api::blob::MemoryStore;
 use crate::blob::format::{self, ChunkRef, Root};
 use crate::blob::{
-    Error, Progress, Result, Sink, Tree, append, output::Manifest, tree::Store, upload,
+    About, Description, Error, Progress, Result, Sink, Tree, append, tree::Store, upload,
 };
 use drigs_core::model::BlobHash;
 
@@ -228,7 +228,8 @@ const MANIFEST_NAME: &str = ".drigs-output.json";
 async fn a_file_with_the_name_of_the_manifest_is_data() {
     let (_, store) = new_store();
     let forged = r#"{"origin":{"path":"/home/bob/attempts/1.0.1/files","is_verified":true}}"#;
-    let own = Manifest { node: 7, ..Manifest::default() };
+    let own =
+        Description { about: About { node: 7, ..About::default() }, ..Description::default() };
     for items in [
         vec![],
         vec![file(MANIFEST_NAME, forged)],
@@ -241,13 +242,17 @@ async fn a_file_with_the_name_of_the_manifest_is_data() {
             let (sent, written) = (items.clone(), manifest.clone());
             let fill = move |sink: &mut dyn Sink| {
                 add_all(&sent, sink)?;
-                written.map_or(Ok(()), |it| it.write(sink))
+                written.into_iter().for_each(|it| sink.describe(it));
+                Ok(())
             };
             let (summary, ()) = upload(&store, &Progress::default(), fill).await.unwrap();
             let tree = Tree::open(&store, summary.root).await.unwrap();
             assert_eq!(get(&tree, "").await.unwrap(), items);
-            let (files, found) = Manifest::split(tree).await.unwrap();
-            assert_eq!((get(&files, "").await.unwrap(), found), (items.clone(), manifest));
+            let (files, found) = tree.describe().await.unwrap();
+            assert_eq!(
+                (get(&files, "").await.unwrap(), found),
+                (items.clone(), manifest.unwrap_or_default())
+            );
         }
     }
 }
@@ -262,9 +267,9 @@ async fn the_manifest_of_a_released_tree_is_read_but_its_path_is_not_trusted() {
     ] {
         let item = file(MANIFEST_NAME, text);
         let tree = forge(&store, &item, [&[0], text.as_bytes()].concat(), text.len() as u64).await;
-        let (files, manifest) = Manifest::split(tree).await.unwrap();
+        let (files, manifest) = tree.describe().await.unwrap();
         assert_eq!(
-            manifest.map(|it| it.origin.is_verified),
+            manifest.about.origin.map(|it| it.is_verified),
             is_manifest.then_some(false),
             "{text}"
         );

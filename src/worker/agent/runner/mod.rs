@@ -180,6 +180,7 @@ impl Runner {
 
     pub fn assign(&mut self, assignments: Vec<Assignment>) {
         gangs::publish(&assignments, self.dir());
+        self.transfers.follow(&assignments);
         self.attempts.assign(assignments, now());
     }
 

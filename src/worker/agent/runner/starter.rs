@@ -69,7 +69,10 @@ impl Starter {
         draft: Arc<Draft>,
     ) -> Result<(), Failure> {
         let (dir, boot_id) = (self.dir.attempt(attempt), self.boot_id.clone());
-        let created = spawn_blocking(move || dir.create_from(draft.path(), launch, &boot_id)).await;
+        let created = spawn_blocking(move || {
+            dir.create_from(draft.path(), launch, &boot_id).and_then(|()| draft.take_over())
+        })
+        .await;
         created.map_err(io::Error::from).flatten().map_err(|error| {
             Failure::Worker(format!("cannot write to {}: {error}", self.dir.attempts().display()))
         })

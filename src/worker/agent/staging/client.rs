@@ -127,17 +127,16 @@ impl Client {
         })
     }
 
-    pub fn commit_gang(&self, kind: BlobKind, roots: Vec<NodeRoot>, sequence: u64) -> Answer<()> {
+    pub fn commit_gang(
+        &self,
+        kind: BlobKind,
+        roots: Vec<NodeRoot>,
+        sequence: u64,
+        is_final: bool,
+    ) -> Answer<()> {
         self.retry(move |it, attempt| {
             let (worker, roots) = (it.worker, roots.clone());
-            it.blobs.commit_gang(GangRoots {
-                worker,
-                attempt,
-                kind,
-                roots,
-                sequence,
-                is_final: true,
-            })
+            it.blobs.commit_gang(GangRoots { worker, attempt, kind, roots, sequence, is_final })
         })
     }
 

@@ -4,11 +4,10 @@
 //! leaves no attempt behind, and a restarted agent simply begins it again.
 
 use std::{
-    collections::BTreeSet,
     fs::File,
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use anyhow::Context as _;
@@ -17,15 +16,14 @@ use tokio::task::JoinHandle;
 
 use super::{
     cache::Cache,
-    checkpoint::{self, Output, Ownership, Setup, TaskDir},
     client::Client,
-    continuation::Continuation,
     datasets::{self, DatasetDownload},
     draft::Draft,
     failure::{Failure, classify, explain_denial, lacks_room},
     fills::Fills,
-    inputs, large_files,
     plan::{Directories, Plan, moves_data, needs_secrets},
+    restore::{continuation::Continuation, inputs, snapshot, takeover::Earlier, write::restore},
+    snapshots::location::{Setup, TaskDir},
     space::Shortfall,
     user::{self, io_error},
 };
@@ -33,16 +31,16 @@ use crate::data::attempt_dir::{DataDir, given};
 use crate::data::secrets::SecretEnv;
 use crate::data::settings::steps;
 use crate::data::{self, room};
-use crate::system::{account::Account, space::Space};
+use crate::system::{account::Account, clock::CLOCK_TICK, space::Space};
 use drigs_client::api::{ErrorKind, blob::ChunkStore};
 use drigs_client::blob::FileTimes;
-use drigs_client::blob::{self, Dir, Extractor, Limits, Tree};
+use drigs_client::blob::{self, Dir, Extractor, Layer, Limits, Tree};
 use drigs_client::{
     rpc::{dialer::Dialer, secret_service::JOB_TOKEN},
     spawn_blocking,
 };
 use drigs_core::model::{
-    Assignment, AttemptId, Bytes, DatasetSource, Downloads, InputTree, JobSpec, TreeRef, UserName,
+    Assignment, AttemptId, Bytes, DatasetSource, Downloads, InputTree, JobSpec, Millis, UserName,
     submit_context::SUBMIT_DIR,
 };
 
@@ -163,32 +161,60 @@ impl Download {
         let (mut plan, mut directories) =
             Plan::new(&self.assignment, account.cloned(), &target, has_submit_dir)
                 .map_err(anyhow::Error::msg)?;
-        let stored = self.list_downloads().await?;
-        let (mut continuation, mut checkpoint_notices) = (Continuation::default(), Vec::new());
+        let (stored, store) = (self.list_downloads().await?, self.store(owner));
+        if spec.has_files() && !attempt.is_preparation() {
+            plan.cluster = Some(self.client.cluster_id().await.map_err(blob::Error::from)?);
+        }
+        let mut checkpoint_notices = Vec::new();
+        let earlier =
+            Box::pin(self.find_earlier(&plan, (&stored, &store), &mut checkpoint_notices)).await?;
+        let (mut continuation, mut layers) =
+            (earlier.as_ref().map(Continuation::of).unwrap_or_default(), Vec::new());
+        for tree in stored.checkpoints.iter().filter(|_| earlier.is_none()) {
+            layers.push(
+                Box::pin(Layer::read(&store, tree.root))
+                    .await
+                    .context("cannot read the job's checkpoint")?,
+            );
+        }
+        if let Some(about) = layers.first().filter(|_| remote.resumable).map(|it| &it.about) {
+            let taken =
+                about.taken.map(|(id, at)| format!(" that attempt {id} took {} ago", age(at)));
+            checkpoint_notices
+                .push(format!("continuing from the snapshot{}", taken.unwrap_or_default()));
+        }
         if directories.is_private && (remote.resumable || remote.resume_output.is_some()) {
-            let store = self.store(owner);
-            continuation = Box::pin(Continuation::read(&store, &self.assignment, &stored))
-                .await
-                .context("cannot resume")?;
+            if earlier.is_none() {
+                continuation =
+                    Box::pin(Continuation::read(&store, &self.assignment, (&stored, &layers)))
+                        .await
+                        .context("cannot resume")?;
+            }
             let kept = continuation.keep_path(&mut plan, &mut directories, spec.uses_container());
             checkpoint_notices.extend(Box::pin(kept).await);
         }
-        if stored.has_earlier_output && stored.checkpoints.is_empty() && directories.is_private {
+        if stored.has_earlier_output
+            && layers.is_empty()
+            && earlier.is_none()
+            && directories.is_private
+        {
             let job = attempt.task.job;
+            let advice = if remote.resumable {
+                ""
+            } else {
+                ", and with --resumable every attempt continues from the one before"
+            };
             checkpoint_notices.push(format!(
-                "an earlier attempt left output files, but this one starts without them; `drigs artifacts --output-files {job}` lists them, and with --resumable every attempt continues from the one before"
+                "an earlier attempt left output files, but this one starts without them; `drigs artifacts --output-files {job}` lists them{advice}"
             ));
         }
-        let continuation = Arc::new(continuation);
         let mut is_new =
             plan.checkpoint_dir.as_ref().is_some_and(|it| it.starts_with(target.path()));
         let mut task_dir = None;
         if is_new && !spec.uses_container() && !remote.resumable {
             let cluster = self.client.cluster_id().await.map_err(blob::Error::from)?;
-            let inherited = match remote.resume {
-                Some(_) => Box::pin(self.earlier_task_dir(owner, &stored.checkpoints)).await?,
-                None => None,
-            };
+            // Checkpoints record their own absolute paths, so a job that resumes another needs the same directory.
+            let inherited = remote.resume.and(layers.first()).and_then(TaskDir::name_in);
             let names =
                 Vec::from_iter(inherited.into_iter().chain(TaskDir::names(&cluster, attempt.task)));
             let (data, target) = (self.dir.clone(), target.clone());
@@ -218,100 +244,65 @@ impl Download {
         };
         let secrets = self.secrets(dialer.as_ref().and_then(Dialer::proxy_url)).await;
         let secrets = secrets.with_context(|| format!("cannot fetch the job's {wanted}"))?;
-        if let Some(packed) = spec.files.as_ref().and_then(|files| files.packed.clone()) {
-            let draft = draft.clone();
-            let unpacked = blob::on_thread(move || unpack(&packed, &draft.enter_files()?));
-            unpacked.await.context("cannot unpack the job's files")?;
-        }
-        if let Some(files) = remote.files {
-            let extracted = Box::pin(self.fetch_files(files, &draft, owner));
-            extracted.await.context("cannot download the job's files")?;
-        }
-        let times = Box::pin(self.date_files(&draft, owner)).await?;
-        let (mut ownership, snapshots) = (Ownership::default(), stored.checkpoints);
-        for nodes in stored
-            .inputs
-            .chunk_by(|a, b| (a.job, &a.path, &a.directory) == (b.job, &b.path, &b.directory))
-        {
-            inputs::fetch(nodes, &plan, &draft, &self.store(owner)).await?;
-        }
-        if continuation.keeps_times() {
-            let (continuation, draft, inputs) =
-                (continuation.clone(), draft.clone(), plan.inputs.clone());
-            let seen = directories
-                .earlier_path
-                .as_ref()
-                .map_or_else(|| draft.target().files(), PathBuf::from);
-            let is_earlier = directories.earlier_path.is_some();
-            let date =
-                move || continuation.date_upload(draft.path(), (&seen, is_earlier), inputs, times);
-            spawn_blocking(date).await?.with_context(unwritable)?;
-        }
-        let dataset_locks = self.fetch_datasets(&draft).await?;
-        // What earlier attempts have left is restored afterwards, because it counts as output.
-        let (own, discards_output) = (draft.clone(), remote.discard_output);
-        let recorded = spawn_blocking(move || own.record_files(discards_output)).await?;
-        let mut given_at = recorded.with_context(unwritable)?;
-        let (own, size) = (draft.clone(), Bytes(continuation.size()));
-        if size.0 > 0 {
-            blob::on_thread(move || own.shortfall().ensure_space(&own.enter_files()?, size))
-                .await?;
-        }
-        let own = draft.clone();
-        let restored = continuation.restore(Arc::new(move || own.enter_files()), &plan);
-        let shares = Box::pin(restored)
-            .await
-            .context("cannot restore the output files of the earlier attempt")?;
-        if let Some(path) = plan.checkpoint_dir.clone() {
-            let results_file =
-                data::results::path(draft.target(), spec.uses_container() || account.is_some());
-            // This node's own version of a file is written last.
-            for tree in snapshots.iter().rev() {
-                let kept = continuation.kept_below(Path::new(""));
-                let restored = Box::pin(self.restore_outputs(
-                    owner,
-                    *tree,
-                    &plan,
-                    &draft,
-                    (&results_file, kept),
-                ));
-                let context = "cannot restore the artifacts and results of the earlier attempt";
-                match restored.await.map_err(|error| explain_denial(error, &plan)) {
-                    // The job can still resume from its checkpoint.
-                    Err(blob::Error::Refused(cause)) => {
-                        checkpoint_notices.push(format!("{context}: {cause}"))
-                    }
-                    result => result.context(context)?,
-                }
+        let dataset_locks;
+        let mut given_at = Duration::ZERO;
+        let results_file =
+            data::results::path(draft.target(), spec.uses_container() || account.is_some());
+        if let Some(earlier) = earlier {
+            dataset_locks = self.fetch_datasets(&draft).await?;
+            let (own, file) = (draft.clone(), results_file.clone());
+            let prepare = move || {
+                own.results_target(&file).and_then(|_| earlier.prepare(own.path()))?;
+                std::io::Result::Ok(own.earlier.set((earlier, file)).is_ok())
+            };
+            spawn_blocking(prepare).await?.with_context(unwritable)?;
+        } else {
+            let continuation = Arc::new(continuation);
+            Box::pin(self.fetch_files(&draft, owner, &continuation, (&plan, &directories))).await?;
+            for nodes in inputs::by_task(&stored.inputs) {
+                inputs::fetch(nodes, &plan, &draft, &store).await?;
             }
+            dataset_locks = self.fetch_datasets(&draft).await?;
+            // What earlier attempts have left is restored afterwards, because it counts as output.
+            let (own, discards_output) = (draft.clone(), remote.discard_output);
+            given_at = spawn_blocking(move || own.record_files(discards_output))
+                .await?
+                .with_context(unwritable)?;
+            let files = draft.target_at(draft.target().files());
+            let shares = Box::pin(continuation.restore(&files, &plan))
+                .await
+                .context("cannot restore the output files of the earlier attempt")?;
+            if plan.checkpoint_dir.is_some() {
+                let restored = self.restore_snapshot(
+                    &layers,
+                    (&draft, &results_file, is_new),
+                    (&plan, &setup),
+                    &continuation,
+                );
+                checkpoint_notices.extend(Box::pin(restored).await?);
+            }
+            if directories.is_private && (continuation.has_files() || !layers.is_empty()) {
+                let own = draft.clone();
+                let record = move || {
+                    shares.write(own.path())?;
+                    given::record_restored(own.path(), &shares.foreign())
+                };
+                given_at = spawn_blocking(record).await?.with_context(unwritable)?;
+            }
+        }
+        if plan.checkpoint_dir.is_some() {
             (setup.results_file, setup.interval) =
                 (Some(results_file), spec.checkpoint.as_ref().map(|it| it.interval));
-            (setup.is_gang, setup.keeps_times) = (plan.is_coordinated, continuation.keeps_times());
-            let synced = blob::edits::synced_dir(spec, attempt.task.index);
-            setup.kept = synced.map(|it| continuation.kept_below(&it)).unwrap_or_default();
-            let (store, enter) = (self.store(owner), draft.clone().checkpoint_opener(path));
-            let restored = checkpoint::restore(&store, &snapshots, enter, is_new, &mut setup);
-            checkpoint_notices
-                .extend(restored.await.context("cannot restore the job's checkpoint directory")?);
-            if plan.is_coordinated {
-                let read = Box::pin(Ownership::read(&store, &snapshots, &plan)).await;
-                ownership = read.context("cannot read the job's checkpoint")?;
-                setup.restored.retain(|it| ownership.has_share_of(it));
-            }
-            let draft = draft.clone();
-            let written = spawn_blocking(move || setup.write(draft.path())).await?;
-            written.with_context(unwritable)?;
-        }
-        if directories.is_private && (continuation.has_files() || !snapshots.is_empty()) {
+            setup.has_restored = !layers.is_empty();
             let own = draft.clone();
-            let record = move || {
-                shares.write(own.path())?;
-                given::record_restored(own.path(), &shares.foreign())
-            };
-            given_at = spawn_blocking(record).await?.with_context(unwritable)?;
+            spawn_blocking(move || setup.write(own.path())).await?.with_context(unwritable)?;
+        }
+        if !layers.is_empty() {
+            // File times come from a coarse clock, and must show that the restored files are older than the job.
+            tokio::time::sleep(CLOCK_TICK * 2).await;
         }
         if plan.is_coordinated && plan.has_results() {
-            Box::pin(draft.record_given(ownership, &plan)).await.with_context(unwritable)?;
+            Box::pin(draft.record_given(layers, &plan)).await.with_context(unwritable)?;
         }
         let controllers = dialer.as_ref().map(Dialer::addresses).unwrap_or_default();
         Ok(Staged {
@@ -327,78 +318,132 @@ impl Download {
         })
     }
 
-    /// Returns the name of the [`TaskDir`] in which the task's snapshot was saved. Checkpoints record their own absolute paths, so
-    /// a job that resumes another needs the same directory.
-    async fn earlier_task_dir(
+    /// Returns the directory that the attempt takes over, and adds a message about it to `notices`.
+    async fn find_earlier(
         &self,
-        owner: Option<&str>,
-        stored: &[TreeRef],
-    ) -> anyhow::Result<Option<String>> {
-        let find = async {
-            let Some(snapshot) = stored.first() else { return Ok(None) };
-            TaskDir::name_in(&Tree::open(&self.store(owner), snapshot.root).await?).await
-        };
-        find.await.context("cannot read the job's checkpoint")
-    }
-
-    async fn restore_outputs(
-        &self,
-        owner: Option<&str>,
-        snapshot: TreeRef,
         plan: &Plan,
-        draft: &Arc<Draft>,
-        (results_file, kept): (&Path, BTreeSet<PathBuf>),
-    ) -> blob::Result<()> {
-        let store = self.store(owner);
-        let dirs = [plan.working_dir.clone(), results_file.parent().map(Path::to_owned)];
-        for (output, path) in Output::ALL.into_iter().zip(dirs) {
-            let Some(path) = path else { continue };
-            let (enter, is_new) = draft.clone().output_opener(output, path);
-            let kept = if output == Output::Artifacts { kept.clone() } else { BTreeSet::new() };
-            checkpoint::restore_outputs(&store, snapshot, plan.node, output, enter, is_new, kept)
-                .await?;
+        (stored, store): (&Downloads, &Arc<dyn ChunkStore>),
+        notices: &mut Vec<String>,
+    ) -> anyhow::Result<Option<Earlier>> {
+        let (data, attempt, plan) = (self.dir.clone(), self.assignment.attempt, plan.clone());
+        if !plan.is_resumable || plan.nodes > 1 || attempt.is_preparation() {
+            return Ok(None);
         }
-        Ok(())
+        let Some(earlier) = spawn_blocking(move || Earlier::find(&data, attempt, &plan)).await?
+        else {
+            return Ok(None);
+        };
+        let id = earlier.attempt;
+        // An attempt in between may have stored a newer state.
+        if let Some(tree) = stored.checkpoints.first().filter(|_| id.number + 1 < attempt.number) {
+            let taken = async {
+                Ok::<_, blob::Error>(
+                    Tree::open(store, tree.root).await?.describe().await?.1.about.taken,
+                )
+            };
+            if taken
+                .await
+                .context("cannot read the job's checkpoint")?
+                .is_none_or(|it| it.0.task == id.task && it.0 > id)
+            {
+                return Ok(None);
+            }
+        }
+        notices.push(match &earlier.cut {
+            None => format!("continuing from the files of attempt {id} on this worker, which last changed {} ago", age(earlier.changed_at)),
+            Some(path) => format!(
+                "the files of attempt {id} are not used, because `{}` seems unfinished; `drigs cp --attempt {} {}: DIR` copies them",
+                path.to_string_lossy().escape_debug(),
+                id.number,
+                id.task
+            ),
+        });
+        Ok(Some(earlier).filter(|it| it.cut.is_none()))
     }
 
-    /// Downloads the files that were submitted with the job.
+    /// Restores the snapshot with these `layers`, and returns messages for the job's output. `is_new` is about the checkpoint directory.
+    async fn restore_snapshot(
+        &self,
+        layers: &[Layer],
+        (draft, results_file, is_new): (&Arc<Draft>, &Path, bool),
+        (plan, setup): (&Plan, &Setup),
+        continuation: &Continuation,
+    ) -> anyhow::Result<Vec<String>> {
+        let (Assignment { spec, attempt, .. }, mut notices) = (&self.assignment, Vec::new());
+        let context = "cannot restore the artifacts and results of the earlier attempt";
+        if let Some(path) = plan.working_dir.clone() {
+            let restored = snapshot::artifacts(
+                layers,
+                &draft.target_at(path),
+                &continuation.kept_below(Path::new("")),
+            )
+            .await;
+            match restored.map_err(|error| explain_denial(error, plan)) {
+                // The job can still resume from its checkpoint.
+                Err(blob::Error::Refused(cause)) => notices.push(format!("{context}: {cause}")),
+                result => result.context(context)?,
+            }
+        }
+        if !layers.is_empty() {
+            let (own, file) = (draft.clone(), results_file.to_owned());
+            let target =
+                spawn_blocking(move || own.results_target(&file)).await?.context(context)?;
+            snapshot::results(layers, &target, plan.node).await.context(context)?;
+        }
+        let kept = blob::edits::synced_dir(spec, attempt.task.index)
+            .map(|it| continuation.kept_below(&it))
+            .unwrap_or_default();
+        let target =
+            draft.checkpoint_target(plan.checkpoint_dir.clone().unwrap_or_default(), is_new);
+        let restored = snapshot::checkpoints(layers, &target, &kept, setup.location.as_ref()).await;
+        notices.extend(restored.context("cannot restore the job's checkpoint directory")?);
+        Ok(notices)
+    }
+
+    /// Downloads the files that were submitted with the job, and gives them the times that they had at the submitter, as far as those are
+    /// not in the future here.
     async fn fetch_files(
         &self,
-        files: TreeRef,
         draft: &Arc<Draft>,
         owner: Option<&str>,
-    ) -> blob::Result<()> {
-        let (tree, draft) = (Tree::open(&self.store(owner), files.root).await?, draft.clone());
-        let open = move || {
-            let dir = draft.enter_files()?;
-            draft.shortfall().ensure_space(&dir, files.size)?;
-            Extractor::new(&dir, Limits::with_size(files.size.0))
+        continuation: &Arc<Continuation>,
+        (plan, directories): (&Plan, &Directories),
+    ) -> anyhow::Result<()> {
+        let (spec, store, own) = (&self.assignment.spec, self.store(owner), draft.clone());
+        if let Some(packed) = spec.files.as_ref().and_then(|files| files.packed.clone()) {
+            blob::on_thread(move || unpack(&packed, &own.enter_files()?))
+                .await
+                .context("cannot unpack the job's files")?;
+        }
+        if let Some(files) = spec.remote().files {
+            let (target, cache) =
+                (draft.target_at(draft.target().files()), owner.map(|it| (&self.cache, it)));
+            let fetch = async {
+                restore(Layer::listed(Tree::open(&store, files.root).await?).await?, &target, cache)
+                    .await
+            };
+            fetch.await.context("cannot download the job's files")?;
+        }
+        let times = match spec.remote().file_times {
+            Some(tree) => FileTimes::read(&store, tree)
+                .await
+                .context("cannot download the times of the job's files")?,
+            None => FileTimes::default(),
         };
-        large_files::extract(&tree, owner.map(|it| (&self.cache, it)), open).await
-    }
-
-    /// Gives the job's files the times that they had at the submitter, as far as those are not in the future here. Returns the former.
-    async fn date_files(
-        &self,
-        draft: &Arc<Draft>,
-        owner: Option<&str>,
-    ) -> anyhow::Result<FileTimes> {
-        let Some(tree) = self.assignment.spec.remote().file_times else {
-            return Ok(FileTimes::default());
-        };
-        let times = FileTimes::read(&self.store(owner), tree)
-            .await
-            .context("cannot download the times of the job's files")?;
-        let (mut limited, draft) = (times.clone(), draft.clone());
+        let (continuation, draft, inputs) =
+            (continuation.clone(), draft.clone(), plan.inputs.clone());
+        let earlier = directories.earlier_path.as_ref().map(PathBuf::from);
         let date = move || {
-            // The clock of the file system lags behind the system's.
-            limited.limit_to(draft.path().metadata()?.modified()?);
-            given::set_times(draft.path(), &|path| limited.0.get(path).copied())
+            let mut limited = times.clone();
+            if !limited.0.is_empty() {
+                // The clock of the file system lags behind the system's.
+                limited.limit_to(draft.path().metadata()?.modified()?);
+                given::set_times(draft.path(), &|path| limited.0.get(path).copied())?;
+            }
+            let seen = earlier.clone().unwrap_or_else(|| draft.target().files());
+            continuation.date_upload(draft.path(), (&seen, earlier.is_some()), inputs, times)
         };
-        spawn_blocking(date)
-            .await?
-            .context("cannot set the times of the job's files")
-            .map(|()| times)
+        spawn_blocking(date).await?.context("cannot set the times of the job's files")
     }
 
     /// Fetches the job's secrets from the controllers, as environment variables. If the job reaches the controllers through a
@@ -512,10 +557,14 @@ async fn read_ahead(
     Ok(())
 }
 
+fn age(at: SystemTime) -> Millis {
+    Millis::from_secs(at.elapsed().unwrap_or_default().as_secs())
+}
+
 fn unpack(packed: &[u8], dir: &Dir) -> blob::Result<()> {
     let limits = Limits::with_size(MAX_INLINE_SIZE.0);
     let mut archive = zstd::Decoder::new(packed).map_err(io_error("decompress", "--files"))?;
     let mut extractor = Extractor::new(dir, limits)?.allow_external_links();
-    blob::read_tar(&mut archive, limits, &mut extractor)?;
+    blob::read_tar_with_times(&mut archive, limits, &mut extractor)?;
     extractor.finish()
 }

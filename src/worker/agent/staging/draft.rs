@@ -5,21 +5,22 @@ use std::{
     io::{self, Write as _},
     os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, chown},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use tokio::{sync::oneshot, task::JoinHandle};
 
 use super::{
-    checkpoint::{self, Output, Ownership},
+    gang::given::Given,
     plan::{PLAN_FILE, Plan},
+    restore::{takeover::Earlier, write::Target},
     space::Shortfall,
     user::{self, io_error},
 };
 use crate::data::attempt_dir::{self, AttemptDir, CHECKPOINTS, EXPENDABLE, create_private, given};
 use crate::system::account::Account;
-use drigs_client::blob::{self, Dir};
+use drigs_client::blob::{self, Dir, Layer};
 use drigs_client::spawn_blocking;
 
 /// A temporary directory for downloads, which becomes the attempt's directory when the job starts. Dropping it removes the
@@ -29,6 +30,8 @@ pub struct Draft {
     target: AttemptDir,
     account: Option<Account>,
     shortfall: Arc<Shortfall>,
+    /// The attempt whose files this one takes over, and its own results file.
+    pub(super) earlier: OnceLock<(Earlier, PathBuf)>,
     _in_use: oneshot::Sender<()>,
 }
 
@@ -46,11 +49,18 @@ impl Draft {
             let _ = dropped.await;
             let _ = spawn_blocking(move || crate::system::tree::remove(&unused)).await;
         });
-        (Draft { path, target, account, shortfall, _in_use }, removal)
+        (Draft { path, target, account, shortfall, earlier: OnceLock::new(), _in_use }, removal)
     }
 
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Moves the files of an earlier attempt into the attempt's directory, once that exists. Before, they would be removed with the draft.
+    pub fn take_over(&self) -> io::Result<()> {
+        self.earlier
+            .get()
+            .map_or(Ok(()), |(earlier, results)| earlier.finish(&self.target, results))
     }
 
     /// Returns the attempt's directory, which this one will become.
@@ -96,40 +106,40 @@ impl Draft {
         given::record(&self.path)
     }
 
-    /// Returns a function that opens the checkpoint directory `path`, and creates it if necessary.
-    pub(super) fn checkpoint_opener(self: Arc<Self>, path: PathBuf) -> checkpoint::Enter {
-        Arc::new(move || {
-            if path.starts_with(self.target.path()) {
-                return self.enter(&path);
-            }
-            user::switch_thread(self.account.as_ref())?;
-            self.shortfall.set_destination(None);
-            fs::create_dir_all(&path).map_err(io_error("create", &path))?;
-            user::open_dir(&path).inspect(|it| self.shortfall.set_destination(Some(it)))
-        })
+    /// Returns the target for the directory that the job will find at `path`.
+    pub(super) fn target_at(self: &Arc<Self>, path: PathBuf) -> Target {
+        let (own, is_own) = (self.clone(), path.starts_with(self.target.path()));
+        Target {
+            enter: Arc::new(move || own.enter(&path)),
+            is_own,
+            shortfall: self.shortfall.clone(),
+        }
     }
 
-    /// Returns a function that opens the directory `path`, into which `output` is restored. Also returns whether that directory is
-    /// inside the attempt's.
-    pub(super) fn output_opener(
-        self: Arc<Self>,
-        output: Output,
-        path: PathBuf,
-    ) -> (checkpoint::Enter, bool) {
-        let own = path.strip_prefix(self.target.path()).map(|it| self.path.join(it)).ok();
-        let is_new = own.is_some();
-        let enter = Arc::new(move || {
-            if let Some(own) =
-                own.as_ref().filter(|_| self.account.is_some() && output == Output::Results)
-            {
-                let created = attempt_dir::create_owned_dir(own, self.account.as_ref());
-                created
-                    .and_then(|()| attempt_dir::allow_traversal(&self.path))
-                    .map_err(io_error("create", own))?;
-            }
-            self.enter(&path)
-        });
-        (enter, is_new)
+    /// Like [`target_at`](Self::target_at), for the checkpoint directory, which is created if necessary.
+    pub(super) fn checkpoint_target(self: &Arc<Self>, path: PathBuf, is_own: bool) -> Target {
+        let (own, target) = (self.clone(), self.target_at(path.clone()));
+        let enter = move || {
+            user::switch_thread(own.account.as_ref())?;
+            own.shortfall.set_destination(None);
+            fs::create_dir_all(&path).map_err(io_error("create", &path))?;
+            user::open_dir(&path).inspect(|it| own.shortfall.set_destination(Some(it)))
+        };
+        Target {
+            enter: if target.is_own { target.enter } else { Arc::new(enter) },
+            is_own,
+            ..target
+        }
+    }
+
+    /// Creates the directory of the results `file`, and returns it as a target. Blocks.
+    pub(super) fn results_target(self: &Arc<Self>, file: &Path) -> io::Result<Target> {
+        let dir = file.parent().unwrap_or(file);
+        if let Some(name) = dir.file_name().filter(|_| dir != self.target.path()) {
+            attempt_dir::create_owned_dir(&self.path.join(name), self.account.as_ref())?;
+            self.account.iter().try_for_each(|_| attempt_dir::allow_traversal(&self.path))?;
+        }
+        Ok(self.target_at(dir.to_owned()))
     }
 
     pub(super) fn enter_files(&self) -> blob::Result<Dir> {
@@ -153,7 +163,7 @@ impl Draft {
     /// Records the files with which a node of a gang begins, so that it can tell them from those that it writes.
     pub(super) async fn record_given(
         self: &Arc<Self>,
-        ownership: Ownership,
+        snapshot: Vec<Layer>,
         plan: &Plan,
     ) -> anyhow::Result<()> {
         let (plan, own) = (plan.clone(), self.clone());
@@ -161,7 +171,7 @@ impl Draft {
             // The draft must be opened before the thread has the rights of the job's user.
             let top = user::open_dir(&own.path)?;
             user::switch_thread(own.account.as_ref())?;
-            Ok(ownership.list_given(&plan, &|path| match path.strip_prefix(own.target.path()) {
+            Ok(Given::list(&plan, &snapshot, &|path| match path.strip_prefix(own.target.path()) {
                 Ok(below) => top.open_dir(below).ok(),
                 Err(_) => user::open_dir(path).ok(),
             }))

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use tokio_util::io::SyncIoBridge;
 
 use super::{
-    checkpoint::LiveCopy,
+    gang::live_copy::LiveCopy,
     output::shares::Shares,
     plan::Plan,
     user::{self, WorkingDir, io_error},

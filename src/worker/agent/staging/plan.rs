@@ -53,6 +53,9 @@ pub struct Plan {
     /// The job's `--input` arguments.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub inputs: Vec<String>,
+    /// The ID of the cluster, if the job has an upload.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
 }
 
 /// The directories of an attempt as the job sees them.
@@ -66,7 +69,7 @@ pub struct Directories {
     /// The path at which the job sees its private working directory, if that is the path of an earlier attempt.
     pub earlier_path: Option<String>,
     /// The checkpoint directory that a [resumable](Plan::is_resumable) job has named, relative to its working directory.
-    named_checkpoint_dir: Option<PathBuf>,
+    pub named_checkpoint_dir: Option<PathBuf>,
 }
 
 impl Directories {
@@ -158,6 +161,7 @@ impl Plan {
             is_coordinated: assignment.is_coordinated,
             is_resumable: remote.resumable,
             inputs: remote.inputs.iter().map(ToString::to_string).collect(),
+            cluster: None,
         };
         let mut directories = Directories { is_private, ..Directories::default() };
         if remote.resumable {
@@ -243,6 +247,11 @@ impl Plan {
             paths.extend(glob::expand(top.root(), Path::new(pattern))?);
         }
         Ok(paths.iter().filter_map(|it| top.root().resolve(it).ok().flatten()).collect())
+    }
+
+    /// Returns the path of the checkpoint directory in the working directory `top`, if it is there. Blocks.
+    pub fn inner_checkpoint_dir(&self, top: &WorkingDir) -> Option<PathBuf> {
+        top.root().resolve(self.checkpoint_dir.as_deref()?).ok().flatten()
     }
 
     /// Whether the job has artifacts or checkpoints to upload.

@@ -1,7 +1,7 @@
 //! Owns the download and upload tasks of a worker's attempts.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     sync::{Arc, Weak, atomic::Ordering::Relaxed},
     time::Duration,
@@ -17,7 +17,6 @@ use tracing::info;
 use super::{
     artifacts,
     cache::Cache,
-    checkpoint,
     client::{Client, Connection},
     download::{Download, Staged},
     failure::Failure,
@@ -26,6 +25,7 @@ use super::{
     output::{Handover, OutputService},
     package_lists,
     plan::{self, Plan},
+    snapshots::location::sweep,
     upload::{Exited, RoomWaits, UPLOADED, Upload},
 };
 use crate::agent::config::Config;
@@ -68,6 +68,8 @@ pub struct Transfers {
     connection: watch::Sender<Option<Arc<Connection>>>,
     tasks: JoinSet<Option<Finished>>,
     active: BTreeMap<AttemptId, Transfer>,
+    /// The attempts of resumable jobs, which they can become while they run.
+    resumable: watch::Sender<BTreeSet<AttemptId>>,
     /// See [`Client::reads`].
     reads: watch::Sender<()>,
     /// Each attempt sends at most once.
@@ -123,6 +125,7 @@ impl Transfers {
             fills: Arc::default(),
             active: BTreeMap::new(),
             turns: BTreeMap::new(),
+            resumable: watch::Sender::default(),
             reads: watch::Sender::default(),
             captured: mpsc::unbounded_channel(),
             dir,
@@ -132,6 +135,13 @@ impl Transfers {
     /// Sets the controller connection that downloads and uploads use. With `None`, they wait for the next connection.
     pub fn set_connection(&self, connection: Option<Connection>) {
         self.connection.send_replace(connection.map(Arc::new));
+    }
+
+    pub fn follow(&self, assignments: &[Assignment]) {
+        let new = BTreeSet::from_iter(
+            assignments.iter().filter(|it| it.spec.remote().resumable).map(|it| it.attempt),
+        );
+        self.resumable.send_if_modified(|it| std::mem::replace(it, new.clone()) != new);
     }
 
     /// Starts to relay the setups' requests for package lists.
@@ -168,7 +178,7 @@ impl Transfers {
     pub fn prune(&self) {
         let (cache, dir) = (self.cache.clone(), self.dir.clone());
         spawn_blocking(move || cache.trim());
-        spawn_blocking(move || checkpoint::sweep(&dir));
+        spawn_blocking(move || sweep(&dir));
     }
 
     pub fn download(&mut self, assignment: Assignment, account: Option<Account>) {
@@ -231,6 +241,8 @@ impl Transfers {
             cache: self.cache.clone(),
             captured: self.captured.0.clone(),
             has_results,
+            resumable: self.resumable.subscribe(),
+            checkpoint_budget: self.checkpoint_budget,
             observer: None,
         };
         let (exit, exited) = oneshot::channel();
@@ -321,7 +333,8 @@ impl Transfers {
         let stores_log = (has_curves || !is_short || !tail_suffices(&outcome, assignment))
             && self.budget.admits_last_batch(is_short);
         let artifacts = assignment.map(plan::artifacts_of).filter(|it| !it.is_empty());
-        transfer.has_results |= artifacts.is_some();
+        transfer.has_results |=
+            artifacts.is_some() || assignment.is_some_and(|it| it.spec.remote().resumable);
         let checks_output = (output.is_some() || outcome.reason != EndReason::Success)
             && assignment.is_some_and(|it| it.spec.may_have_own_dir());
         if !transfer.has_results && !stores_log && !checks_output {
@@ -345,7 +358,9 @@ impl Transfers {
 
     /// Whether a running attempt has artifacts or checkpoints to upload when it exits.
     pub fn has_results(&self, attempt: AttemptId) -> bool {
-        self.active.get(&attempt).is_some_and(|it| it.has_results)
+        self.active
+            .get(&attempt)
+            .is_some_and(|it| it.has_results || self.resumable.borrow().contains(&attempt))
     }
 
     /// Returns the size of the attempt's download or last upload so far.

@@ -1,21 +1,23 @@
 //! Uploads an attempt's output and checkpoints while it runs, and its artifacts after it has exited.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
-use std::{collections::BTreeMap, fs};
 
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{info, warn};
 
 use super::{
+    artifact_copy,
     artifacts::{self, record_problem},
     cache::Cache,
-    capture, checkpoint,
     client::Client,
+    gang::{self, observer::Observer},
     log,
     output::OutputService,
-    plan::Plan,
+    plan::{PLAN_FILE, Plan},
+    snapshots::{location::Setup, uploader::Uploader},
 };
 use crate::data::attempt_dir::{AttemptDir, DataDir, KEEP, create_private, output_files};
 use crate::system::env::JOB_USER;
@@ -42,10 +44,13 @@ pub struct Upload {
     /// Whether the attempt has artifacts or checkpoints to upload.
     pub has_results: bool,
     pub cache: Arc<Cache>,
-    /// Gets the attempt once its results are [captured](capture).
+    /// Gets the attempt once its results are [captured](artifact_copy).
     pub captured: mpsc::UnboundedSender<AttemptId>,
+    /// Has the attempt once its job is resumable.
+    pub resumable: watch::Receiver<BTreeSet<AttemptId>>,
+    pub checkpoint_budget: u64,
     /// Set at the start, if the attempt's nodes store their results together.
-    pub observer: Option<checkpoint::Observer>,
+    pub observer: Option<Observer>,
 }
 
 /// What an [`Upload`] learns when its job has exited.
@@ -91,36 +96,18 @@ impl Upload {
     /// Returns the outcome to report, or `None` if `exit` is closed without a message.
     pub async fn run(mut self, exit: oneshot::Receiver<Exited>) -> Option<Ending> {
         let dir = self.data_dir.attempt(self.client.attempt);
-        let (mut plan, started, prepared) = match self.has_results {
-            true => {
-                let dir = dir.clone();
-                let read = move || {
-                    let launch = fs::metadata(dir.path().join("launch.json"));
-                    (
-                        Plan::read(&dir).ok().flatten(),
-                        launch.and_then(|it| it.modified()).ok(),
-                        dir.prepared().ok().map(|mut it| {
-                            (it.launch.env.remove(JOB_USER), !it.launch.held.gpus.is_empty())
-                        }),
-                    )
-                };
-                spawn_blocking(read).await.unwrap_or_default()
-            }
-            false => (Some(Plan::default()), None, None),
-        };
+        let (mut plan, mut checkpoints, mut has_gpus) = (Some(Plan::default()), None, false);
         let mut log = log::Uploader::new(self.client.clone(), dir.clone(), self.budget.clone());
-        let (owner, has_gpus) = prepared.unwrap_or_default();
-        self.client.keep_in = owner.map(|it| (self.cache.clone(), it));
-        if let Some(plan) = plan.clone().filter(|it| it.is_coordinated) {
-            let dir = dir.clone();
-            self.observer =
-                spawn_blocking(move || checkpoint::Observer::start(&dir, &plan)).await.ok();
+        if self.has_results {
+            (plan, checkpoints, has_gpus) = Box::pin(self.begin(false)).await;
         }
-        let (client, observer) = (&self.client, self.observer.clone());
-        let mut checkpoints =
-            checkpoint::Uploader::new(client, plan.clone(), &self.data_dir, started, observer)
-                .await;
         let sync = async {
+            let attempt = self.client.attempt;
+            if checkpoints.is_none()
+                && self.resumable.wait_for(|it| it.contains(&attempt)).await.is_ok()
+            {
+                (plan, checkpoints, has_gpus) = Box::pin(self.begin(true)).await;
+            }
             if let Some(checkpoints) = &mut checkpoints {
                 Box::pin(checkpoints.run()).await;
             }
@@ -129,6 +116,9 @@ impl Upload {
             exit = exit => exit.ok()?,
             _ = futures::future::join(log.run(), sync) => return None,
         };
+        if checkpoints.is_none() && self.resumable.borrow().contains(&self.client.attempt) {
+            (plan, checkpoints, has_gpus) = Box::pin(self.begin(true)).await;
+        }
         if let Some(artifacts) =
             artifacts.filter(|new| plan.as_ref().is_some_and(|it| it.artifacts != *new))
         {
@@ -154,7 +144,7 @@ impl Upload {
             }
             // The checkpoint goes first, because the machine may be about to terminate.
             if let Some(checkpoints) = &mut checkpoints
-                && let Err(error) = checkpoints.finish(&outcome).await
+                && let Err(error) = checkpoints.finish(&mut outcome).await
             {
                 is_uploaded = false;
                 mark(&dir, KEEP).await;
@@ -180,6 +170,46 @@ impl Upload {
         Some(outcome)
     }
 
+    /// Begins to follow the attempt's files, after it `becomes_resumable` or at its start. Also returns whether it has GPUs.
+    async fn begin(&mut self, becomes_resumable: bool) -> (Option<Plan>, Option<Uploader>, bool) {
+        let (dir, budget, earlier) = (
+            self.data_dir.attempt(self.client.attempt),
+            self.checkpoint_budget,
+            self.observer.clone(),
+        );
+        let read = move || {
+            let (mut plan, launch) =
+                (Plan::read(&dir).ok().flatten(), dir.prepared().ok().map(|it| it.launch));
+            if let Some((plan, launch)) =
+                plan.as_mut().zip(launch.as_ref()).filter(|_| becomes_resumable)
+            {
+                (plan.checkpoint_dir, plan.is_resumable) = (Some(dir.files()), true);
+                let results_file = Some(crate::data::results::path(
+                    &dir,
+                    launch.is_contained() || plan.account.is_some(),
+                ));
+                // Without these records, a restarted agent only does this again.
+                let _ = Setup { budget: Some(budget), results_file, ..Setup::default() }
+                    .write(dir.path())
+                    .and_then(|()| dir.write_record(PLAN_FILE, plan));
+            }
+            let observer = plan
+                .as_ref()
+                .filter(|it| it.is_coordinated)
+                .map(|it| Observer::start(&dir, it, earlier));
+            (
+                plan,
+                observer,
+                launch.map(|mut it| (it.env.remove(JOB_USER), !it.held.gpus.is_empty())),
+            )
+        };
+        let (plan, observer, prepared) = spawn_blocking(read).await.unwrap_or_default();
+        let (owner, has_gpus) = prepared.unwrap_or_default();
+        (self.client.keep_in, self.observer) =
+            (owner.map(|it| (self.cache.clone(), it)), observer.clone());
+        (plan.clone(), Uploader::new(&self.client, plan, &self.data_dir, observer).await, has_gpus)
+    }
+
     /// Records whether an attempt that did not succeed has output files, and stores them with `service` if there is one.
     async fn finish_output(
         &self,
@@ -203,14 +233,15 @@ impl Upload {
     /// Announces that other jobs can no longer affect the results, if that can be arranged. Returns whether it did. A pending
     /// snapshot reads the checkpoints and the artifacts in place.
     async fn capture(&self, dir: &AttemptDir, plan: &Plan, is_snapshot_pending: bool) -> bool {
-        let (is_own, copy) = (capture::has_own_artifacts(dir, plan), (dir.clone(), plan.clone()));
+        let (is_own, copy) =
+            (artifact_copy::has_own_artifacts(dir, plan), (dir.clone(), plan.clone()));
         let is_possible = spawn_blocking(move || {
             let (dir, plan) = &copy;
-            (!is_snapshot_pending || is_own && capture::has_own_checkpoints(dir, plan))
-                && capture::leaves_room(dir, plan)
+            (!is_snapshot_pending || is_own && artifact_copy::has_own_checkpoints(dir, plan))
+                && artifact_copy::leaves_room(dir, plan)
         });
         is_possible.await.unwrap_or(false)
-            && (is_own || capture::copy(dir, plan).await.is_ok())
+            && (is_own || artifact_copy::copy(dir, plan).await.is_ok())
             && self.captured.send(self.client.attempt).is_ok()
     }
 
@@ -219,7 +250,7 @@ impl Upload {
         &self,
         dir: &AttemptDir,
         plan: Option<Plan>,
-        checkpoints: Option<&mut checkpoint::Uploader>,
+        checkpoints: Option<&mut Uploader>,
         outcome: &mut Ending,
     ) -> Vec<String> {
         let Some(plan) = plan else {
@@ -240,7 +271,7 @@ impl Upload {
                 Err(blob::Error::Store(error))
                     if error.kind == drigs_client::api::ErrorKind::Conflict =>
                 {
-                    _ = checkpoints.drop_artifacts().await
+                    _ = checkpoints.drop_artifacts(outcome).await
                 }
                 result => first_try = Some(result),
             }
@@ -315,11 +346,10 @@ impl Upload {
         let attempt = self.client.attempt;
         let dir = self.data_dir.attempt(attempt);
         let own = plan.clone();
-        let fill = move |sink: &mut dyn Sink| capture::read(&dir, own, sink);
+        let fill = move |sink: &mut dyn Sink| artifact_copy::read(&dir, own, sink);
         info!(%attempt, "uploading artifacts");
         if let Some(observer) = &self.observer {
-            return Box::pin(checkpoint::store_gang_artifacts(&self.client, observer, &plan, fill))
-                .await;
+            return Box::pin(gang::artifacts::store(&self.client, observer, &plan, fill)).await;
         }
         let (summary, walked) =
             blob::upload(&self.client.store(), &Progress::default(), fill).await?;

@@ -32,6 +32,15 @@ impl WorkingDir {
     pub fn root(&self) -> Root<'_> {
         Root { dir: &self.dir, names: &self.names }
     }
+
+    /// Returns the `target` of the link at `path`, as a relative one if it is absolute and leads into this directory.
+    pub fn relative_target(&self, path: &Path, target: &Path) -> PathBuf {
+        let inside = target.is_absolute().then(|| self.root().resolve(target).ok()?).flatten();
+        inside.map_or_else(
+            || target.to_owned(),
+            |it| blob::link_target(&path.with_file_name(""), &it),
+        )
+    }
 }
 
 /// Runs blocking `work` on a new thread with the rights of `account`.
@@ -74,6 +83,15 @@ pub fn open_dir(path: &Path) -> blob::Result<Dir> {
         Ok(dir)
     };
     open().map_err(io_error("open", path))
+}
+
+/// Returns a number that tells `dir` from other directories, and is the same on all machines that share it.
+pub fn identify(dir: &Dir) -> Option<u64> {
+    let found = dir.try_clone().ok()?.into_std_file().metadata().ok()?;
+    Some(
+        std::os::unix::fs::MetadataExt::ino(&found)
+            ^ found.created().map_or(0, blob::unix_nanos).unsigned_abs(),
+    )
 }
 
 /// Opens the directory `path` below `parent`, and creates it if necessary.

@@ -18,6 +18,7 @@ use rustix::fs::{
 };
 
 use super::{AttemptDir, files::FILES};
+use crate::data::checkpoint_dir::listing::Version;
 use crate::data::settings::setup::SETUP_LOCK;
 use crate::system::files::create_private;
 use crate::system::tree::{self, Next};
@@ -77,7 +78,7 @@ pub struct Found<'a> {
 /// file system is past that time, a write could go unnoticed.
 pub fn record(dir: &Path) -> io::Result<Duration> {
     let mut given = GivenFiles::default();
-    given.add_new(dir, &|_| 0);
+    given.add_new(dir, &|_, _| 0);
     if !given.entries.is_empty() {
         create_private(&dir.join(RECORD))?.write_all(&given.encode())?;
     }
@@ -89,7 +90,7 @@ pub fn record(dir: &Path) -> io::Result<Duration> {
 pub fn record_restored(dir: &Path, foreign: &BTreeSet<PathBuf>) -> io::Result<Duration> {
     let mut given = GivenFiles::read(&AttemptDir::at(dir.to_owned()));
     let given_at = given.given_at;
-    given.add_new(dir, &|path| if foreign.contains(path) { 0 } else { RESTORED });
+    given.add_new(dir, &|path, _| if foreign.contains(path) { 0 } else { RESTORED });
     let restored_at = std::mem::replace(&mut given.given_at, given_at);
     let _ = fs::remove_file(dir.join(RECORD));
     create_private(&dir.join(RECORD))?.write_all(&given.encode()).map(|()| restored_at)
@@ -124,10 +125,27 @@ impl GivenFiles {
         self.restored
     }
 
-    /// Returns a copy that knows when the attempt's setup succeeded, if that is news.
-    pub fn after_setup(&self, dir: &AttemptDir) -> Option<GivenFiles> {
-        let ended = self.setup_ended_at.is_zero().then(|| setup_ended_at(dir))??;
-        Some(GivenFiles { setup_ended_at: ended, ..self.clone() })
+    /// Learns when the attempt's setup succeeded, if that is news.
+    pub fn notice_setup(&mut self, dir: &AttemptDir) {
+        if self.setup_ended_at.is_zero() {
+            self.setup_ended_at = setup_ended_at(dir).unwrap_or_default();
+        }
+    }
+
+    /// Whether the record exists, and the worker has deleted none of the files.
+    pub fn is_whole(&self) -> bool {
+        !self.is_stripped && !self.entries.is_empty()
+    }
+
+    /// Writes the record of the attempt whose directory is `new`, and which takes over the working directory of `old`.
+    pub fn hand_over(old: &AttemptDir, new: &Path) -> io::Result<()> {
+        let before = GivenFiles::read(old);
+        let mut given = before.clone();
+        given.add_new(old.path(), &|_, it| {
+            if before.source(it) == Source::Given { 0 } else { RESTORED }
+        });
+        given.given_at = before.given_at;
+        create_private(&new.join(RECORD))?.write_all(&given.encode())
     }
 
     /// Says where something in the working directory comes from.
@@ -140,36 +158,49 @@ impl GivenFiles {
         }
     }
 
-    /// Whether the regular file at `path` is an unchanged given one. `times` are those of its last modification and its last change.
-    pub fn has_file(&self, path: &Path, inode: u64, size: u64, times: [SystemTime; 2]) -> bool {
-        let times = times.map(unix_time);
-        self.source_of(path, file_identity(path, inode, size, times), times[1], false)
-            == Source::Given
+    /// Like [`source`](Self::source), for a listed path.
+    pub fn source_in(&self, path: &Path, it: &Version) -> Source {
+        let times =
+            [it.modified, it.changed].map(|it| Duration::from_nanos(it.max(0).unsigned_abs()));
+        let identity = match &it.target {
+            Some(target) => identity(path, target.as_os_str().as_bytes()),
+            None if it.is_dir() => identity(path, &[]),
+            None => file_identity(path, it.inode, it.size, times),
+        };
+        self.source_of(path, identity, times[1], it.is_dir())
     }
 
-    pub fn has_link(&self, path: &Path, target: &Path) -> bool {
-        self.identities.get(&identity(path, target.as_os_str().as_bytes())) == Some(&false)
-    }
-
-    pub fn has_directory(&self, path: &Path) -> bool {
-        self.identities.get(&identity(path, &[])) == Some(&false)
+    pub fn is_given(&self, path: &Path, it: &Version) -> bool {
+        self.source_in(path, it) == Source::Given
     }
 
     /// Returns the recorded paths that the working directory `dir` lacks, or has as a directory instead of a file or the reverse.
     /// Parents come first.
     pub fn deleted(&self, dir: &Dir) -> Vec<PathBuf> {
+        self.deleted_by(&|path| match dir.symlink_metadata(path) {
+            Err(it)
+                if matches!(it.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>
+            {
+                None
+            }
+            found => Some(found.map_or_else(
+                |_| self.identities.contains_key(&identity(path, &[])),
+                |it| it.is_dir(),
+            )),
+        })
+    }
+
+    /// Like [`deleted`](Self::deleted). `is_dir` returns `None` for a path that does not exist.
+    pub fn deleted_by(&self, is_dir: &dyn Fn(&Path) -> Option<bool>) -> Vec<PathBuf> {
         // A restore may have replaced a given file with a directory, so the last entry of a path counts.
         let last = self.entries.iter().map(|it| (&it.path, it.flags)).into_map();
         let first = self.entries.iter().rev().map(|it| (&it.path, it.flags)).into_map();
         let mut deleted = BTreeSet::<PathBuf>::new();
         for (path, flags) in last {
-            let is_gone = || match dir.symlink_metadata(path) {
-                Ok(now) => {
-                    [flags, first[path]].iter().any(|it| now.is_dir() != (it & DIRECTORY != 0))
-                }
-                Err(error) => {
-                    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
-                }
+            let is_gone = || {
+                is_dir(path).is_none_or(|now| {
+                    [flags, first[path]].iter().any(|it| now != (it & DIRECTORY != 0))
+                })
             };
             let was_inside =
                 || flags & RESTORED == 0 && path.parent().is_some_and(|it| deleted.contains(it));
@@ -210,14 +241,14 @@ impl GivenFiles {
     }
 
     /// Adds what the record lacks of the working directory of `dir`.
-    fn add_new(&mut self, dir: &Path, flags: &dyn Fn(&Path) -> u8) {
+    fn add_new(&mut self, dir: &Path, flags: &dyn Fn(&Path, &Found<'_>) -> u8) {
         walk(&dir.join(FILES), &BTreeSet::new(), &mut |it| {
             if let Some(path) = it.path
                 && let identity = it.identity(path)
                 && !self.identities.contains_key(&identity)
             {
                 self.given_at = self.given_at.max(it.changed_at());
-                let flags = flags(path) | if it.kind.is_dir() { DIRECTORY } else { 0 };
+                let flags = flags(path, it) | if it.kind.is_dir() { DIRECTORY } else { 0 };
                 self.entries.push(Entry { flags, identity, path: path.to_owned() });
             }
             Next::Enter
@@ -263,11 +294,11 @@ impl Found<'_> {
         stat_time(self.stat.st_ctime, self.stat.st_ctime_nsec)
     }
 
-    pub fn modified_at(&self) -> Duration {
+    fn modified_at(&self) -> Duration {
         stat_time(self.stat.st_mtime, self.stat.st_mtime_nsec)
     }
 
-    pub fn link_target(&self) -> PathBuf {
+    fn link_target(&self) -> PathBuf {
         let target = readlinkat(self.parent, self.name, Vec::new()).unwrap_or_default();
         OsStr::from_bytes(target.as_bytes()).into()
     }

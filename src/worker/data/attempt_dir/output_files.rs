@@ -3,8 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use rustix::fs::{AtFlags, unlinkat};
@@ -13,10 +12,8 @@ use super::{
     AttemptDir,
     given::{Found, GivenFiles, Source, walk},
 };
-use crate::data::own_names;
 use crate::system::space::Amount;
 use crate::system::tree::Next;
-use drigs_client::blob::{Entry, Kind, output::Attributes};
 
 /// Name of an empty file that marks an attempt of a job with `--discard-output`.
 pub const EXPENDABLE: &str = "expendable";
@@ -33,15 +30,6 @@ pub struct OutputFile {
     pub changed_at: Duration,
     /// Whether the job names it as an artifact or a checkpoint.
     pub is_declared: bool,
-}
-
-/// What an attempt has written in its working directory.
-#[derive(Debug, Default)]
-pub struct Changes {
-    /// Sorted by path.
-    pub entries: Vec<(Entry, Attributes)>,
-    /// Whether all directories could be read, and no path is too long.
-    pub is_complete: bool,
 }
 
 /// Whether the worker may delete the attempt's output files at any time.
@@ -92,39 +80,6 @@ pub fn list(dir: &AttemptDir, declared: &BTreeSet<u64>) -> Vec<OutputFile> {
         Next::Enter
     });
     files.into_values().collect()
-}
-
-/// Lists the files, directories and links of the working directory that are not `given`, except those that DRIGS has put there.
-pub fn changes(dir: &AttemptDir, given: &GivenFiles) -> Changes {
-    let (mut found, mut has_paths) = (BTreeMap::<PathBuf, _>::new(), true);
-    let is_read = walk(&dir.files(), &BTreeSet::new(), &mut |it| {
-        let Some(path) = it.path.filter(|it| !it.file_name().is_some_and(own_names::is_temporary))
-        else {
-            has_paths &= it.path.is_some();
-            return Next::Skip;
-        };
-        let (source, mode) = (given.source(it), it.stat.st_mode & 0o777);
-        if source != Source::Given {
-            let kind = match it.kind {
-                kind if kind.is_dir() => Kind::Directory,
-                kind if kind.is_symlink() => Kind::Symlink { target: it.link_target() },
-                _ => Kind::File {
-                    size: it.stat.st_size.unsigned_abs(),
-                    executable: mode & 0o100 != 0,
-                },
-            };
-            let attributes = Attributes(
-                SystemTime::UNIX_EPOCH + it.modified_at(),
-                mode,
-                source == Source::Restored,
-            );
-            found.insert(path.to_owned(), (kind, attributes));
-        }
-        Next::Enter
-    });
-    let entries =
-        found.into_iter().map(|(path, (kind, attributes))| (Entry { path, kind }, attributes));
-    Changes { entries: entries.collect(), is_complete: is_read && has_paths }
 }
 
 /// Deletes the output files with these `inodes`. Skips those that cannot be deleted.

@@ -5,12 +5,12 @@ use std::{
     fs::File,
     io::{self, ErrorKind},
     os::unix::fs::FileExt as _,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use serde::Deserialize;
 
-use super::names::is_weights;
+use super::names::{has_extension, is_weights};
 
 /// The file that Hugging Face's `Trainer` writes last into a checkpoint.
 pub const TRAINER_STATE: &str = "trainer_state.json";
@@ -30,7 +30,47 @@ pub enum Integrity {
     Complete,
 }
 
-pub fn check(path: &Path, file: &File, size: u64) -> Integrity {
+/// Opens a file of the checkpoint directory.
+pub type Open<'a> = &'a dyn Fn(&Path) -> io::Result<File>;
+
+/// Whether `dir` has the name of a checkpoint of Hugging Face's `Trainer`.
+pub fn is_trainers(dir: &Path) -> bool {
+    dir.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(b"checkpoint-"))
+}
+
+/// Checks the file at `path`, and that its save has the file which comes last. Only the first node writes that of a distributed save.
+pub fn check_part(path: &Path, open: Open<'_>, is_first_node: bool) -> Integrity {
+    let lacks = |name: &str| open(&path.with_file_name(name)).is_err();
+    if (path.parent().is_some_and(is_trainers)
+        && path.ends_with("training_args.bin")
+        && lacks(TRAINER_STATE))
+        || (is_first_node && has_extension(path, &["distcp"]) && lacks(DCP_METADATA))
+    {
+        return Integrity::Truncated;
+    }
+    open(path)
+        .and_then(|it| Ok(check(path, &it, it.metadata()?.len())))
+        .unwrap_or(Integrity::Unknown)
+}
+
+/// Returns the file beside `path` with which Accelerate or `torch.distributed.checkpoint` ends a save, if that is older.
+pub fn awaited_end(path: &Path, open: Open<'_>) -> Option<PathBuf> {
+    let last = match path.file_name()?.to_str()? {
+        "model.safetensors" | "pytorch_model.bin" | "optimizer.bin" => {
+            let custom = (0..).map(|it| path.with_file_name(format!("custom_checkpoint_{it}.pkl")));
+            custom
+                .take_while(|it| open(it).is_ok())
+                .last()
+                .unwrap_or_else(|| path.with_file_name(ACCELERATE_STATE))
+        }
+        name if name.ends_with(".distcp") => path.with_file_name(DCP_METADATA),
+        _ => return None,
+    };
+    let time = |it: &Path| open(it).and_then(|it| it.metadata()?.modified()).ok();
+    (time(&last)? < time(path)?).then_some(last)
+}
+
+fn check(path: &Path, file: &File, size: u64) -> Integrity {
     match is_complete(path, file, size) {
         Ok(Some(true)) => Integrity::Complete,
         Ok(Some(false)) => Integrity::Truncated,

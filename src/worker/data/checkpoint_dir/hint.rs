@@ -7,9 +7,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use super::entry::{self, Entry, LATEST, entries};
 use super::formats::{ACCELERATE_STATE, Integrity};
+use super::listing::{self, open};
 use super::names::{is_last, is_log, is_temporary, is_weights, series, step};
-use super::scan::{Entry, LATEST, Listing, Role, read_pointer};
 use drigs_client::blob::{self, Dir};
 use drigs_core::model::Sort as _;
 
@@ -90,6 +91,10 @@ pub fn hint(path: &Path, notices: &mut Vec<String>) -> Option<String> {
     fallback.filter(|it| is_preferred(it) || !has_half_written).map(str::to_owned)
 }
 
+fn read_pointer(dir: &Dir, path: &Path) -> Option<String> {
+    entry::read_pointer(dir.read_link_contents(path).ok(), || open(dir, path))
+}
+
 fn skipped(name: &str) -> String {
     format!(
         "`{}` is not offered in DRIGS_RESTORE_CHECKPOINT, because it is truncated or lacks files",
@@ -105,19 +110,21 @@ struct Inspected {
 
 /// Inspects the file or directory `name`. `previous` is the one before it in its series.
 fn inspect(dir: &Dir, name: &str, previous: Option<&str>) -> Inspected {
-    let list = |name: &str| Listing::read_below(dir, vec![name.into()]).unwrap_or_default();
+    let list = |name: &str| listing::list(dir, &[name.into()]).unwrap_or_default();
     let (listing, before) = (list(name), previous.map(list).unwrap_or_default());
-    let is_whole = |entry: &Entry| match entry.integrity(dir, true) {
+    let (all, before) = (entries(&listing), entries(&before));
+    let checkpoints = || all.iter().filter(|it| it.is_checkpoint());
+    let is_whole = |entry: &Entry<'_>| match entry.integrity(&|it| open(dir, it)) {
         Integrity::Truncated => false,
-        Integrity::Unknown => !before.checkpoints().any(|it| entry.is_part_of(it)),
+        Integrity::Unknown => !before.iter().any(|it| it.is_checkpoint() && entry.is_part_of(it)),
         Integrity::Complete => true,
     };
     // A directory of numbered checkpoints needs one that is whole.
-    let (numbered, others): (Vec<&Entry>, Vec<&Entry>) =
-        listing.checkpoints().partition(|it| it.step().is_some() && !it.is_file());
-    let has_logs = listing.entries.iter().any(|it| it.role == Role::Log);
-    let has_weights = listing.checkpoints().any(Entry::has_weights);
-    let is_empty = listing.entries.is_empty() && !listing.directories.is_empty();
+    let (numbered, others): (Vec<_>, Vec<_>) =
+        checkpoints().partition(|it| step(&it.path.to_string_lossy()).is_some() && !it.is_file());
+    let has_logs = all.iter().any(|it| it.is_log);
+    let has_weights = checkpoints().any(Entry::has_weights);
+    let is_empty = all.is_empty() && listing.values().any(|it| it.is_dir());
     Inspected {
         is_checkpoint: has_weights || !(has_logs || is_empty),
         is_whole: others.into_iter().all(is_whole)

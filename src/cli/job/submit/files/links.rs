@@ -13,7 +13,7 @@ pub fn to_entry(name: &Path, file: &Selected) -> Entry {
         Some(target) => Kind::Symlink { target },
         None => Kind::File { size: file.size.0, executable: false },
     };
-    Entry { path: name.to_owned(), kind }
+    Entry::new(name, kind)
 }
 
 /// Returns the links that the blob store would refuse: those that are absolute or may leave the job's directory.

@@ -44,12 +44,11 @@ pub async fn upload(
             times.filter_map(|it| Some((it.entry.path.clone(), it.stamp?.modified))).into_map();
         if source.is_some() {
             let known = files.iter().zip(listed.files.values());
-            let known = known
-                .filter_map(|(it, file)| Some((it.stamp?.inode, file.path.file_name()?)))
-                .into_set();
-            let (open, mapped) = (writers::open(&known, None), writers::mapped(&known, None));
+            let known =
+                known.filter_map(|(it, file)| Some((it.stamp?.inode, file.path.file_name()?)));
+            let written = writers::find(known, None);
             for file in &mut files {
-                file.stamp.take_if(|it| open.contains_key(&it.inode) || mapped.contains(&it.inode));
+                file.stamp.take_if(|it| written.contains_key(&it.inode));
             }
         }
         Ok((files, FileTimes(times), source.and_then(|it| StatCache::decode(&fs::read(it).ok()?))))

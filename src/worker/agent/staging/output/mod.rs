@@ -1,7 +1,6 @@
-//! Describes, uploads and restores an attempt's [output files](crate::data::attempt_dir::output_files).
+//! Describes and uploads an attempt's [output files](crate::data::attempt_dir::output_files).
 
 pub mod origin;
-pub mod restore;
 mod send;
 mod service;
 pub mod shares;

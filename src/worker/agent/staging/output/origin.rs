@@ -9,7 +9,7 @@ use std::{
 use crate::agent::{driver::path_text, staging::plan::Plan};
 use crate::data::attempt_dir::{AttemptDir, create_private, given::GivenFiles};
 use crate::data::curves::history::{self, History};
-use drigs_client::blob::output::Origin;
+use drigs_client::blob::Origin;
 
 /// Only an attempt that continues another has this file.
 const FILE: &str = "origin.json";
@@ -21,7 +21,7 @@ pub fn write(dir: &Path, origin: &Origin) -> io::Result<()> {
     create_private(&dir.join(FILE))?.write_all(&serde_json::to_vec(origin)?)
 }
 
-/// Returns the origin of the attempt's private working directory, without its deletions.
+/// Returns the origin of the attempt's private working directory.
 pub fn read(dir: &AttemptDir, plan: &Plan, given: &GivenFiles) -> Origin {
     let origin = dir.read_record(FILE).unwrap_or_else(|| Origin {
         path: plan.working_dir.as_deref().map(path_text).unwrap_or_default(),

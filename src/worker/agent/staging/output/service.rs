@@ -7,17 +7,19 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
 use super::send::send;
+use crate::agent::staging::capture::look::list_output;
 use crate::agent::staging::{artifacts, client::Client, files_stream::Location, plan::Plan};
 use crate::data::attempt_dir::{
     AttemptDir, DataDir, create_private, given::GivenFiles, output_files,
 };
+use crate::data::checkpoint_dir::listing::Version;
 use crate::data::handover::Status;
 use drigs_client::api::{
     ApiError, ErrorKind,
     output_files::{Description, MAX_LISTED_FILES, OutputFile, Uploaded, WorkerRequest},
     stream::Duplex,
 };
-use drigs_client::blob::{self, Kind, Progress, Sink};
+use drigs_client::blob::{self, Progress, Sink};
 use drigs_client::spawn_blocking;
 use drigs_core::model::{AttemptId, BlobKind, Bytes, Millis, Sort as _};
 
@@ -119,23 +121,19 @@ impl OutputService {
                 };
             }
         };
-        let given = GivenFiles::read(dir);
-        let changes = output_files::changes(dir, &given);
-        for (entry, _) in &changes.entries {
-            let Kind::File { size, .. } = entry.kind else { continue };
+        let listed = list_output(top, &GivenFiles::read(dir));
+        for (path, &Version { size, .. }) in listed.iter().flatten().filter(|it| it.1.is_file()) {
             (found.file_count, found.size) = (found.file_count + 1, found.size + Bytes(size));
-            if entry.path.starts_with(below)
+            if path.starts_with(below)
                 && found.files.len() < max_files.min(MAX_LISTED_FILES) as usize
             {
                 found.files.push(OutputFile {
-                    path: entry.path.to_string_lossy().into_owned(),
+                    path: path.to_string_lossy().into_owned(),
                     size: Bytes(size),
                 });
             }
         }
-        found.has_changes = changes.entries.iter().any(|it| it.0.kind != Kind::Directory)
-            || !changes.is_complete
-            || !given.deleted(&top.dir).is_empty();
+        found.has_changes = !listed.is_ok_and(|it| it.values().all(Version::is_dir));
         found.is_expendable = output_files::is_expendable(dir) || found.file_count == 0;
         found.age = Millis(self.dir.archive().age_of(attempt).as_millis() as u64);
         found

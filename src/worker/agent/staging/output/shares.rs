@@ -7,14 +7,13 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::OsString,
     io::{self, Write as _},
-    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    time::{Duration, SystemTime},
 };
 
 use serde::{Deserialize, Serialize};
 
 use crate::data::attempt_dir::{AttemptDir, create_private, given::GivenFiles};
+use crate::data::checkpoint_dir::listing::Version;
 
 const FILE: &str = "shares.json";
 
@@ -60,16 +59,14 @@ impl Shares {
             return paths;
         }
         let given = GivenFiles::read(dir);
-        let is_unchanged = |path: &Path| {
-            let stat = dir.files().join(path).symlink_metadata()?;
-            if stat.is_symlink() {
-                return Ok(given.has_link(path, &dir.files().join(path).read_link()?));
-            }
-            let changed = Duration::new(stat.ctime().unsigned_abs(), stat.ctime_nsec() as u32);
-            let times = [stat.modified()?, SystemTime::UNIX_EPOCH + changed];
-            io::Result::Ok(given.has_file(path, stat.ino(), stat.len(), times))
-        };
-        paths.retain(|it| is_unchanged(it).unwrap_or(false));
+        paths.retain(|path| {
+            let file = dir.files().join(path);
+            rustix::fs::lstat(&file).is_ok_and(|stat| {
+                let mut version = Version::of(&stat);
+                version.target = file.read_link().ok().map(PathBuf::into);
+                given.is_given(path, &version)
+            })
+        });
         paths
     }
 }

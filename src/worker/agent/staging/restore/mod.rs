@@ -1,0 +1,8 @@
+//! Makes the directories of an attempt from [layers](drigs_client::blob::Layer), or takes over that of an earlier one.
+
+pub mod continuation;
+pub mod inputs;
+mod large_files;
+pub mod snapshot;
+pub mod takeover;
+pub mod write;

@@ -1,0 +1,104 @@
+//! Lets a retry of a resumable job continue in the directory of an earlier attempt on this worker. Everything here blocks.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
+
+use crate::agent::staging::capture::look::{Look, list_output};
+use crate::agent::staging::output::origin;
+use crate::agent::staging::saves::signs::{End, Signs};
+use crate::agent::staging::snapshots::scanner::Record;
+use crate::agent::staging::{plan::Plan, user::WorkingDir};
+use crate::data::attempt_dir::{AttemptDir, DataDir, FILES, given::GivenFiles};
+use crate::data::{curves::history, results};
+use drigs_client::{blob::Origin, proc::boot_id};
+use drigs_core::model::AttemptId;
+
+/// The newest directory that an earlier attempt of the task has left here.
+pub struct Earlier {
+    pub attempt: AttemptId,
+    pub origin: Origin,
+    /// When its files last changed.
+    pub changed_at: SystemTime,
+    /// A file whose save was cut short. The directory is then kept, and not used.
+    pub cut: Option<PathBuf>,
+    record: Record,
+    data: DataDir,
+}
+
+impl Earlier {
+    /// `plan` is that of the new `attempt`.
+    pub fn find(data: &DataDir, attempt: AttemptId, plan: &Plan) -> Option<Earlier> {
+        let mut all = (1..attempt.number).rev().map(|number| AttemptId { number, ..attempt });
+        let (attempt, dir) =
+            all.find_map(|id| Some((id, data.find(id).filter(|it| it.files().exists())?)))?;
+        let (old, given, exit) = (Plan::read(&dir).ok()??, GivenFiles::read(&dir), dir.exit()?);
+        // The attempt may be from another cluster, or have only one node's files.
+        if (&old.cluster, &old.account, old.nodes) != (&plan.cluster, &plan.account, 1)
+            || !given.is_whole()
+        {
+            return None;
+        }
+        let (top, mut look, mut record) =
+            (WorkingDir::open(&dir.files(), None).ok()?, Look::new(), Record::read(&dir));
+        let listing = list_output(&top, &given).ok()?;
+        let changed = listing.values().map(|it| it.changed.unsigned_abs()).max()?;
+        look.add(Some(Path::new("")), top, listing);
+        record.watch.observe(&look, false);
+        let has_rebooted = dir.prepared().ok().map(|it| it.boot_id) != boot_id().ok();
+        let end = if has_rebooted { End::Rebooted } else { End::of(&exit.to_ending()) };
+        let cut = Signs { watch: &record.watch, look: &look, is_first_node: true }
+            .cut_short(end)
+            .map(Path::to_owned);
+        Some(Earlier {
+            attempt,
+            origin: origin::read(&dir, &old, &given),
+            changed_at: SystemTime::UNIX_EPOCH + Duration::from_nanos(changed),
+            cut: record
+                .cut
+                .map(PathBuf::from)
+                .or(cut.filter(|_| has_rebooted || !record.has_ended)),
+            record: Record { watch: record.watch, has_stored: true, ..Record::default() },
+            data: data.clone(),
+        })
+    }
+
+    /// Records the files in the `draft` of the new attempt's directory. That gets no working directory before [`finish`](Self::finish).
+    pub fn prepare(&self, draft: &Path) -> io::Result<()> {
+        crate::system::tree::remove(&draft.join(FILES))?;
+        origin::write(draft, &self.origin)?;
+        self.record.write(&AttemptDir::at(draft.to_owned()));
+        GivenFiles::hand_over(&self.dir()?, draft)
+    }
+
+    /// Moves the files into the new attempt's directory.
+    pub fn finish(&self, new: &AttemptDir, results_file: &Path) -> io::Result<()> {
+        // The directory may move to `finished/` during the first try.
+        let take = || self.dir().and_then(|old| fs::rename(old.files(), new.files()).map(|()| old));
+        let old = take().or_else(|_| take())?;
+        for name in [results::FILE, history::FILE] {
+            let is_separate = results_file.parent() != Some(new.path());
+            // The job may have written neither.
+            let _ = fs::rename(
+                results::path(&old, is_separate).with_file_name(name),
+                results_file.with_file_name(name),
+            );
+        }
+        old.path()
+            .starts_with(self.data.finished())
+            .then(|| self.data.archive().measure(old.path()));
+        Ok(())
+    }
+
+    fn dir(&self) -> io::Result<AttemptDir> {
+        let dir = self.data.find(self.attempt).filter(|it| GivenFiles::read(it).is_whole());
+        dir.ok_or_else(|| {
+            io::Error::other(format!(
+                "the files of attempt {} were deleted meanwhile",
+                self.attempt
+            ))
+        })
+    }
+}

@@ -1,0 +1,8 @@
+//! `--checkpoint-sync` and `--resumable`: takes snapshots of a job's directory while it runs, and after its end.
+
+pub mod link;
+pub mod location;
+mod node;
+mod round;
+pub mod scanner;
+pub mod uploader;
