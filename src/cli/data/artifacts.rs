@@ -55,23 +55,12 @@ impl StoredArgs {
     }
 }
 
-/// Returns [`StoredFiles::earlier_attempts`], unless the job's artifacts have continued across its attempts.
-pub async fn earlier_attempts(
-    stored: &StoredFiles,
-    target: TargetRef,
-    session: &Session<'_>,
-) -> Option<String> {
-    let note = stored.earlier_attempts()?;
-    let job = session.api.job(target.job(), session.consistency).await;
-    (!job.is_ok_and(|it| it.spec.remote().checkpoint_sync)).then_some(note)
-}
-
-/// Returns [`earlier_attempts`] for the artifacts that `input` selects, as far as they are stored now.
+/// Returns [`StoredFiles::earlier_attempts`] for the artifacts that `input` selects, as far as they are stored now.
 pub async fn input_warning(input: &Input, session: &Session<'_>) -> Option<String> {
     let (job, task) = (input.job, input.task);
     let target = task.map_or(TargetRef::Job(job), |index| TargetRef::Task(TaskId { job, index }));
     let stored = StoredArgs::default().find(target, session).await.ok()?;
-    earlier_attempts(&stored, target, session).await
+    stored.earlier_attempts(session.api, session.consistency).await
 }
 
 pub async fn run(args: ArtifactsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
@@ -82,7 +71,7 @@ pub async fn run(args: ArtifactsArgs, session: &mut Session<'_>) -> Result<(), F
         return output_files::list(target, (attempt, node), &path, args.limit, session).await;
     }
     let stored = args.stored.find(target, session).await?;
-    let warning = earlier_attempts(&stored, target, session).await;
+    let warning = stored.earlier_attempts(session.api, session.consistency).await;
     session.screen.warn(warning);
     if !path.as_os_str().is_empty() {
         path = stored.select(&path).await?.1.path;

@@ -137,13 +137,13 @@ async fn copy_finished(
     let source = &args.source.1;
     let stored = match args.from {
         Some(Place::Code) => {
-            let (job, kind) = (target.job(), BlobKind::Files);
+            let job = target.job();
             // The listing that a job's readers get leaves out its code.
             if let Some(owner) = other_owner(job, session).await? {
                 let message = format!("job {job} belongs to {owner}, and its code is private");
                 return Err(ApiError::new(ErrorKind::Denied, message).into());
             }
-            let filter = StoredFilter { job, kind, task: None, attempt: None, node: None };
+            let filter = StoredFilter::new(job, BlobKind::Files);
             StoredFiles::find(session.api, filter, session.consistency).await?
         }
         None if !args.stored.checkpoint => {
@@ -154,7 +154,7 @@ async fn copy_finished(
         }
         _ => args.stored.find(target, session).await?,
     };
-    if let Some(note) = super::artifacts::earlier_attempts(&stored, target, session).await {
+    if let Some(note) = stored.earlier_attempts(session.api, session.consistency).await {
         session.screen.note(format!("drigs: {note}"));
     }
     let attempts = match args.may_read_workers() {
@@ -162,9 +162,9 @@ async fn copy_finished(
         false => Attempts::default(),
     };
     if attempts.may_lack_nodes && args.stored.node.is_none() {
-        session.screen.note(
-            "drigs: warning: only the worker of node 0 is read; if the attempt had more nodes, copy each with --node N",
-        );
+        session.screen.warn([
+            "only the worker of node 0 is read; if the attempt had more nodes, copy each with --node N",
+        ]);
     }
     let reads_store = args.from != Some(Place::Worker);
     if attempts.is_empty() {
@@ -337,10 +337,10 @@ async fn running_attempt(
     }
     if view.is_array && index.is_none() {
         let finished = view.tasks.completed + view.tasks.failed + view.tasks.cancelled;
-        session.screen.note(format!(
-            "drigs: warning: array job {job} has finished only {} so far; use {job}.TASK:PATH to copy from a running task",
+        session.screen.warn([format!(
+            "array job {job} has finished only {} so far; use {job}.TASK:PATH to copy from a running task",
             counted(finished, "task")
-        ));
+        )]);
         return Ok(None);
     }
     let id = TaskId { job, index: index.unwrap_or(0) };

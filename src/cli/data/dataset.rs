@@ -182,7 +182,7 @@ async fn upload(
     let (summary, walked) =
         progress::show(screen, "uploading", total, &|| counts.done(), uploading).await?;
     screen.warn(&walked.skipped);
-    Ok(TreeRef { root: summary.root, size: Bytes(summary.size) })
+    Ok(summary.tree())
 }
 
 fn read(path: &Path, limit: Bytes, sink: &mut dyn Sink) -> blob::Result<Walked> {

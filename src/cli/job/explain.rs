@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use clap::Args;
 
-use crate::data::artifacts::{StoredArgs, earlier_attempts};
+use crate::data::artifacts::StoredArgs;
 use crate::job::lookup::JobArg;
 use crate::{Failure, Screen, Session, Watch};
 use drigs_core::model::{Explanation, StartBasis, TaskState};
@@ -27,7 +27,7 @@ pub async fn run(args: ExplainArgs, session: &mut Session<'_>) -> Result<(), Fai
             if explanation.state.is_final()
                 && let Ok(stored) = StoredArgs::default().find(target, session).await
             {
-                let note = earlier_attempts(&stored, target, session).await;
+                let note = stored.earlier_attempts(session.api, session.consistency).await;
                 explanation.lines.extend(note.map(|it| format!("Note: {it}.")));
             }
             session.screen.show(&explanation, |screen| text(&explanation, screen))

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::blob::{self, Entry, StoredFiles, StoredFilter, Tree};
 use drigs_core::model::{
-    BlobKind, Bytes, Dataset, DatasetId, DatasetRef, DatasetSource, Input, JobId, TreeRef, UserName,
+    BlobKind, Dataset, DatasetId, DatasetRef, DatasetSource, Input, JobId, UserName,
 };
 
 /// Finds the wanted version, or the newest that `user` may use. Returns its tree, and the dataset's path in that.
@@ -56,19 +56,12 @@ pub async fn foreign_job(api: &dyn Api, job: JobId, user: &UserName) -> Option<A
     (owner != *user).then(|| ApiError::new(ErrorKind::Denied, message))
 }
 
-/// Returns the source that refers to the artifacts that `input` selects. Nothing is copied.
+/// Returns the source that refers to the artifacts that `input` selects. Nothing is copied. If the job has no artifacts, first
+/// stores its output files, and tells `waiting` what that waits for.
 ///
 /// # Errors
 /// The job has no such artifacts, is an array and no task is given, or belongs to another user. The dataset would lack files
 /// of another node, or the target of a link.
-pub async fn from_artifacts(api: &dyn Api, input: &Input) -> blob::Result<DatasetSource> {
-    from_job(api, input, &mut |_| ()).await
-}
-
-/// Like [`from_artifacts`]. If the job has no artifacts, first stores its output files, and tells `waiting` what that waits for.
-///
-/// # Errors
-/// As for [`from_artifacts`].
 pub async fn from_job(
     api: &dyn Api,
     input: &Input,
@@ -78,8 +71,8 @@ pub async fn from_job(
     if dest.is_some() {
         return Err(blob::Error::Refused(format!("`{input}` is not JOB[.TASK][:PATH]")));
     }
-    let (kind, task) = (BlobKind::Artifacts, *task);
-    let filter = StoredFilter { job: *job, kind, task, attempt: None, node: None };
+    let task = *task;
+    let filter = StoredFilter { task, ..StoredFilter::new(*job, BlobKind::Artifacts) };
     let mut stored = StoredFiles::find(api, filter, Consistency::Linearizable).await?;
     let (mut is_array, mut owner) = (stored.is_array, None);
     if stored.require_any().is_err()
@@ -147,7 +140,7 @@ pub async fn from_job(
         }
         summary = subset.summary;
     }
-    let tree = TreeRef { root: summary.root, size: Bytes(summary.size) };
+    let tree = summary.tree();
     Ok(DatasetSource::Stored { tree, path: selection.path.to_string_lossy().into_owned() })
 }
 

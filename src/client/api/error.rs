@@ -204,6 +204,11 @@ impl ApiError {
         ApiError { reason: Some(reason), ..self }
     }
 
+    /// Whether the cluster was unreachable or overloaded, so that a retry may succeed.
+    pub fn is_transient(&self) -> bool {
+        matches!(self.kind, ErrorKind::Unavailable | ErrorKind::Overloaded)
+    }
+
     pub fn blames_clock(&self) -> bool {
         self.reason == Some(ErrorReason::WrongClock)
     }

@@ -41,7 +41,25 @@ struct Input<'a> {
 /// # Errors
 /// The archive is malformed or truncated, exceeds the limits, or has an unsafe path, a hard link or a special file.
 pub fn read_tar(reader: &mut dyn Read, limits: Limits, sink: &mut dyn Sink) -> Result<()> {
-    read_entries(reader, limits, &mut |_| {}, sink)
+    let budget = Cell::new(MAX_HEADER_BYTES);
+    let mut archive = tar::Archive::new(Input { reader, budget: &budget });
+    let mut validator = Validator::new(limits);
+    validator.allow_external_links = true;
+    for member in archive.entries().map_err(malformed)? {
+        let mut member = member.map_err(malformed)?;
+        match to_entry(&mut member)? {
+            Some(entry) => {
+                validator.check(&entry)?;
+                budget.set(entry.size());
+                let mut contents = member.by_ref().take(entry.size());
+                sink.add(&entry, &mut contents)?;
+                io::copy(&mut contents, &mut io::sink()).map_err(malformed)?;
+            }
+            None => validator.count_entry()?,
+        }
+        budget.set(MAX_HEADER_BYTES);
+    }
+    Ok(())
 }
 
 /// Like [`read_tar`], for an upload: the sink gets no attributes, and the times of the files are returned.
@@ -54,40 +72,13 @@ pub fn read_tar_with_times(
     sink: &mut dyn Sink,
 ) -> Result<FileTimes> {
     let mut times = FileTimes::default();
-    let mut take = |entry: &mut Entry| {
-        let attributes =
-            entry.attributes.take().filter(|_| matches!(entry.kind, Kind::File { .. }));
-        times.0.extend(attributes.map(|it| (entry.path.clone(), it.time())));
-    };
-    read_entries(reader, limits, &mut take, sink).map(|()| times)
-}
-
-fn read_entries(
-    reader: &mut dyn Read,
-    limits: Limits,
-    edit: &mut dyn FnMut(&mut Entry),
-    sink: &mut dyn Sink,
-) -> Result<()> {
-    let budget = Cell::new(MAX_HEADER_BYTES);
-    let mut archive = tar::Archive::new(Input { reader, budget: &budget });
-    let mut validator = Validator::new(limits);
-    validator.allow_external_links = true;
-    for member in archive.entries().map_err(malformed)? {
-        let mut member = member.map_err(malformed)?;
-        match to_entry(&mut member)? {
-            Some(mut entry) => {
-                validator.check(&entry)?;
-                edit(&mut entry);
-                budget.set(entry.size());
-                let mut contents = member.by_ref().take(entry.size());
-                sink.add(&entry, &mut contents)?;
-                io::copy(&mut contents, &mut io::sink()).map_err(malformed)?;
-            }
-            None => validator.count_entry()?,
+    let mut take_time = |entry: &Entry, contents: &mut dyn Read| {
+        if let (Kind::File { .. }, Some(attributes)) = (&entry.kind, entry.attributes) {
+            times.0.insert(entry.path.clone(), attributes.time());
         }
-        budget.set(MAX_HEADER_BYTES);
-    }
-    Ok(())
+        sink.add(&Entry::new(&entry.path, entry.kind.clone()), contents)
+    };
+    read_tar(reader, limits, &mut take_time).map(|()| times)
 }
 
 impl<'a> TarWriter<'a> {

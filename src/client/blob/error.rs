@@ -29,10 +29,7 @@ pub enum Error {
 impl Error {
     /// Whether the store was unreachable or overloaded, so that a retry may succeed.
     pub fn is_transient(&self) -> bool {
-        matches!(
-            self,
-            Error::Store(ApiError { kind: ErrorKind::Unavailable | ErrorKind::Overloaded, .. })
-        )
+        matches!(self, Error::Store(error) if error.is_transient())
     }
 
     /// Wraps an I/O error with a context message. If the I/O error itself wraps a file transfer error, returns that error

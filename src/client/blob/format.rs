@@ -20,7 +20,7 @@ pub(super) use super::chunk_ref::ChunkRef;
 use super::entry::{Entry, Kind, MAX_PATH_LEN};
 use super::error::{Error, Result};
 use crate::api::blob::MAX_CHUNK_SIZE;
-use drigs_core::model::BlobHash;
+use drigs_core::model::{self, BlobHash, TreeRef};
 
 pub const MAX_INDEX_REFS: usize = 1024;
 
@@ -42,7 +42,7 @@ const FILE: u8 = 1;
 const EXECUTABLE: u8 = 2;
 const SYMLINK: u8 = 3;
 
-/// The root hash, size and entry count of a [tree](drigs_core::model::TreeRef).
+/// The root hash, size and entry count of a [tree](TreeRef).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Summary {
     pub root: BlobHash,
@@ -66,6 +66,12 @@ pub struct Root {
     pub stored: u64,
     pub listing: Vec<ChunkRef>,
     pub contents: Vec<ChunkRef>,
+}
+
+impl Summary {
+    pub fn tree(self) -> TreeRef {
+        TreeRef { root: self.root, size: model::Bytes(self.size) }
+    }
 }
 
 impl Root {
@@ -97,17 +103,12 @@ impl Root {
                 "the files are stored in format {version}, but this program reads format {VERSION}; upgrade DRIGS"
             )));
         }
-        ensure(
-            bytes.len() >= ROOT_FIELDS_LEN,
-            "the index of the stored files (the root chunk) is truncated",
-        )?;
+        let truncated = "the index of the stored files (the root chunk) is truncated";
+        ensure(bytes.len() >= ROOT_FIELDS_LEN, truncated)?;
         let (entries, stored) = (bytes.get_u64_le(), bytes.get_u64_le());
         let listing_indexes = bytes.get_u32_le() as usize;
         let mut listing = decode_refs(bytes, MAX_INDEX_REFS * MAX_CHUNK_SIZE)?;
-        ensure(
-            listing_indexes <= listing.len(),
-            "the index of the stored files (the root chunk) is truncated",
-        )?;
+        ensure(listing_indexes <= listing.len(), truncated)?;
         let contents = listing.split_off(listing_indexes);
         Ok(Root { entries, stored, listing, contents })
     }

@@ -31,13 +31,6 @@ pub struct Omissions {
     pub note: Option<String>,
 }
 
-/// Passes on the directories, and the other entries that are not `omitted`.
-struct Filter<'a> {
-    omitted: &'a BTreeSet<PathBuf>,
-    sink: &'a mut dyn Sink,
-    is_empty: bool,
-}
-
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Outcome {
@@ -94,9 +87,16 @@ fn send_archive(
 ) -> Result<Walked> {
     let mut frames = BufWriter::with_capacity(DATA_FRAME_SIZE, FrameWriter(out));
     let mut archive = TarWriter::new(&mut frames);
-    let mut filter = Filter { omitted: &omissions.files, sink: &mut archive, is_empty: true };
+    let mut is_empty = true;
+    let mut filter = |entry: &Entry, contents: &mut dyn Read| {
+        if entry.kind != Kind::Directory && omissions.files.contains(&entry.path) {
+            return Ok(());
+        }
+        is_empty = false;
+        archive.add(entry, contents)
+    };
     let mut walked = walk(root, &[path.to_owned()], WalkOptions::default(), &mut filter)?;
-    if walked.entries > 0 && filter.is_empty {
+    if walked.entries > 0 && is_empty {
         return Err(Error::NotFound(format!(
             "this node's `{}` is only a restored copy of another node's file; read that node, or the checkpoint with --checkpoint",
             path.display()
@@ -111,16 +111,6 @@ fn send_archive(
     archive.finish()?;
     walked.skipped.extend(omissions.note);
     Ok(walked)
-}
-
-impl Sink for Filter<'_> {
-    fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> Result<()> {
-        if entry.kind != Kind::Directory && self.omitted.contains(&entry.path) {
-            return Ok(());
-        }
-        self.is_empty = false;
-        self.sink.add(entry, contents)
-    }
 }
 
 fn write_frame(out: &mut dyn Write, kind: u8, payload: &[u8]) -> io::Result<()> {

@@ -38,8 +38,7 @@ impl Upload {
     /// # Errors
     /// The cluster is unreachable.
     pub async fn find(api: &dyn Api, job: JobId, consistency: Consistency) -> Result<Upload> {
-        let filter =
-            StoredFilter { job, kind: BlobKind::Files, task: None, attempt: None, node: None };
+        let filter = StoredFilter::new(job, BlobKind::Files);
         let stored = match StoredFiles::find(api, filter, consistency).await {
             Err(Error::Store(error)) if error.kind == ErrorKind::Denied => {
                 return Ok(Upload::Private);

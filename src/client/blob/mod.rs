@@ -24,6 +24,7 @@ mod live;
 mod local_edits;
 pub mod log;
 mod pack;
+mod sink;
 mod snapshot;
 mod stat_cache;
 mod stored;
@@ -57,6 +58,7 @@ pub use self::snapshot::{
     snapshot_path,
 };
 pub use self::stat_cache::{Stamp, Stamped, StatCache};
+pub(crate) use self::stored::list_all;
 pub use self::stored::{Artifact, StoredFiles, StoredFilter};
 pub use self::thread::{blocking_reader, on_thread, run_with, written_stream};
 pub use self::times::FileTimes;

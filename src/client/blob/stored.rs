@@ -1,7 +1,7 @@
 //! Finds and lists the artifacts or checkpoints that a job has uploaded to the blob store.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     path::{Path, PathBuf},
 };
 
@@ -13,8 +13,8 @@ use super::copy::Source;
 use super::entry::{Entry, Kind};
 use super::error::{Error, Result};
 use super::tree::{Selection, Store, Tree};
-use crate::api::{Api, BlobFilter, Consistency, ErrorKind, blob::Scope};
-use drigs_core::model::{BlobHash, BlobKey, BlobKind, JobId, Timestamp};
+use crate::api::{Api, ApiError, BlobFilter, BlobView, Consistency, ErrorKind, blob::Scope};
+use drigs_core::model::{BlobHash, BlobKey, BlobKind, Collect as _, JobId, Timestamp};
 
 const CONCURRENT_TREES: usize = 8;
 
@@ -59,6 +59,12 @@ pub struct Artifact {
     pub link_target: Option<String>,
 }
 
+impl StoredFilter {
+    pub fn new(job: JobId, kind: BlobKind) -> StoredFilter {
+        StoredFilter { job, kind, task: None, attempt: None, node: None }
+    }
+}
+
 impl StoredFiles {
     /// Looks up the job's uploaded directory snapshots that match `filter`. There may be none.
     ///
@@ -71,52 +77,32 @@ impl StoredFiles {
     ) -> Result<StoredFiles> {
         // All tasks, attempts and nodes of a job get the same submitted files.
         let is_for_job = filter.kind == BlobKind::Files;
-        let whole_job = StoredFilter { task: None, attempt: None, node: None, ..filter };
-        let filter = if is_for_job { whole_job } else { filter };
+        let filter = if is_for_job { StoredFilter::new(filter.job, filter.kind) } else { filter };
         let StoredFilter { job, kind, task, attempt, node } = filter;
-        let (mut latest, mut latest_attempts) = (BTreeMap::new(), BTreeMap::new());
-        let (mut after, mut is_array, mut all) = (None, false, BTreeMap::new());
-        loop {
-            let request = BlobFilter { task, after, ..BlobFilter::new(job, Some(kind)) };
-            let page = api.list_blobs(request, consistency).await?;
-            for view in page.blobs {
-                let key = view.key;
-                is_array |= view.blob.array && task.is_none() && !is_for_job;
-                if attempt.is_none_or(|attempt| attempt == key.attempt) {
-                    latest_attempts.insert(key.task, key.attempt);
-                    all.insert(key, view.blob.clone());
-                    latest.insert((key.task, key.node), (key, view.blob.tree.root));
-                }
-            }
-            after = page.next;
-            if after.is_none() {
-                break;
-            }
-        }
-        let mut trees: Vec<(BlobKey, BlobHash)> = latest.into_values().collect();
+        let mut all =
+            list_all(api, BlobFilter { task, ..BlobFilter::new(job, kind) }, consistency).await?;
+        let is_array = task.is_none() && !is_for_job && all.iter().any(|it| it.blob.array);
+        all.retain(|it| attempt.is_none_or(|attempt| attempt == it.key.attempt));
+        // The list is sorted by task and attempt, so the last entry for a key is the latest.
+        let last_attempts = all.iter().map(|it| (it.key.task, it.key.attempt)).into_map();
+        let mut latest = all.iter().map(|it| ((it.key.task, it.key.node), it)).into_map();
+        let is_earlier = |it: &BlobView| it.key.attempt < last_attempts[&it.key.task];
         // Each node keeps its checkpoint until it syncs a newer one, but artifacts of different attempts must not mix.
-        trees.retain(|(key, _)| {
-            let is_current =
-                kind == BlobKind::Checkpoint || latest_attempts[&key.task] == key.attempt;
-            is_current && node.is_none_or(|node| node == key.node)
+        latest.retain(|_, it| {
+            (kind == BlobKind::Checkpoint || !is_earlier(it))
+                && node.is_none_or(|node| node == it.key.node)
         });
-        let stored_at = trees.iter().map(|(key, _)| all[key].at).min();
-        let partial =
-            trees.iter().filter(|(key, _)| !all[key].complete).map(|(key, _)| key.task).collect();
-        all.retain(|key, it| {
-            kind == BlobKind::Artifacts
-                && key.attempt < latest_attempts[&key.task]
-                && it.tree.size.0 > 0
-        });
-        let earlier = all.into_iter().map(|(key, it)| (key, it.tree.root)).collect();
+        let earlier = all
+            .iter()
+            .filter(|it| kind == BlobKind::Artifacts && is_earlier(it) && it.blob.tree.size.0 > 0);
         Ok(StoredFiles {
             store: api.blobs().chunks(Scope::Job(job)),
             filter,
-            trees,
+            trees: latest.values().map(|it| (it.key, it.blob.tree.root)).collect(),
             is_array,
-            stored_at,
-            earlier,
-            partial,
+            stored_at: latest.values().map(|it| it.blob.at).min(),
+            earlier: earlier.map(|it| (it.key, it.blob.tree.root)).collect(),
+            partial: latest.values().filter(|it| !it.blob.complete).map(|it| it.key.task).collect(),
         })
     }
 
@@ -160,8 +146,20 @@ impl StoredFiles {
         Some(self).filter(|it| !it.trees.is_empty())
     }
 
-    /// Returns a note if an earlier attempt has stored other artifacts than the selected one.
-    pub fn earlier_attempts(&self) -> Option<String> {
+    /// Returns a note if an earlier attempt has stored other artifacts than the selected one, unless the job's artifacts have
+    /// continued across its attempts.
+    pub async fn earlier_attempts(
+        &self,
+        api: &dyn Api,
+        consistency: Consistency,
+    ) -> Option<String> {
+        let note = self.describe_earlier()?;
+        // Artifacts can outlive the job's record.
+        let job = api.job(self.filter.job, consistency).await;
+        (!job.is_ok_and(|it| it.spec.remote().checkpoint_sync)).then_some(note)
+    }
+
+    fn describe_earlier(&self) -> Option<String> {
         let differs = |(key, root): &&(BlobKey, BlobHash)| {
             self.trees_of(key.task).iter().all(|it| it.1 != *root)
         };
@@ -334,6 +332,23 @@ impl Artifact {
         };
         let path = entry.path.display().to_string();
         Artifact { task, attempt, node, path, kind, size_bytes: entry.size(), link_target }
+    }
+}
+
+/// Returns the uploads of all pages.
+pub async fn list_all(
+    api: &dyn Api,
+    mut filter: BlobFilter,
+    consistency: Consistency,
+) -> std::result::Result<Vec<BlobView>, ApiError> {
+    let mut all = Vec::new();
+    loop {
+        let page = api.list_blobs(filter.clone(), consistency).await?;
+        all.extend(page.blobs);
+        filter.after = page.next;
+        if page.next.is_none() {
+            return Ok(all);
+        }
     }
 }
 

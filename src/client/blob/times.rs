@@ -40,7 +40,7 @@ impl FileTimes {
         let progress = Progress::default();
         let (summary, ()) =
             upload(store, &progress, move |it| it.add(&entry, &mut &bytes[..])).await?;
-        Ok(TreeRef { root: summary.root, size: Bytes(summary.size) })
+        Ok(summary.tree())
     }
 
     /// # Errors

@@ -8,7 +8,10 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream, stream::BoxStream};
+use futures::{
+    StreamExt as _, TryFutureExt as _, TryStreamExt as _, future::BoxFuture, stream,
+    stream::BoxStream,
+};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::download::Download;
@@ -250,8 +253,7 @@ impl Tree {
         let (mut parts, mut chunks) = (self.chunks_of(&range), Vec::new());
         while let Some((mut chunk, part)) = parts.try_next().await?.filter(|_| !range.is_empty()) {
             if part != (0..chunk.size) {
-                let data =
-                    format::decode_data(&fetch(self.store.clone(), chunk.hash).await?, chunk.size)?;
+                let data = fetch_data(self.store.clone(), chunk).await?;
                 let bytes = format::encode_data(
                     &data[part.start as usize..part.end as usize],
                     &mut Default::default(),
@@ -303,8 +305,7 @@ impl Tree {
             sequence.chunks = fetch_index(self.store.clone(), index).await?;
         }
         if let Some(last) = sequence.chunks.pop_if(|last| last.size < MIN_FINAL_CHUNK_SIZE) {
-            let chunk = fetch(self.store.clone(), last.hash).await?;
-            sequence.buffer = format::decode_data(&chunk, last.size)?.into();
+            sequence.buffer = fetch_data(self.store.clone(), last).await?.into();
             sequence.stored = stored.saturating_sub(last.stored.into());
         }
         Ok(sequence)
@@ -334,11 +335,8 @@ impl Tree {
     ) -> BoxStream<'static, Result<Bytes>> {
         let store = self.store.clone();
         let pieces = self.chunks_in(indexes, &range).map_ok(move |(chunk, range)| {
-            let fetching = fetch(store.clone(), chunk.hash);
-            async move {
-                let data = format::decode_data(&fetching.await?, chunk.size)?;
-                Ok(data.slice(range.start as usize..range.end as usize))
-            }
+            let part = range.start as usize..range.end as usize;
+            fetch_data(store.clone(), chunk).map_ok(move |data| data.slice(part))
         });
         pieces.try_buffered(PREFETCH_CHUNKS).boxed()
     }
@@ -412,6 +410,10 @@ fn overlapping(chunks: &[ChunkRef], range: &Range<u64>) -> Vec<(ChunkRef, Range<
         (!overlap.is_empty()).then_some((*chunk, overlap))
     });
     overlaps.collect()
+}
+
+async fn fetch_data(store: Store, chunk: ChunkRef) -> Result<Bytes> {
+    format::decode_data(&fetch(store, chunk.hash).await?, chunk.size)
 }
 
 async fn fetch_index(store: Store, index: ChunkRef) -> Result<Vec<ChunkRef>> {

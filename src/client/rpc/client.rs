@@ -12,8 +12,8 @@ use tokio::time::Instant;
 
 use self::{log_reader::LogReader, route::Route, sender::Sender};
 use crate::api::{
-    Answer, Api as _, ApiError, Call, ErrorKind, ErrorReason, Handler, MAX_LONG_POLL, MemberAction,
-    Reply, SubmitRequest, Submitted, WaitAnswer,
+    Answer, Api as _, ApiError, Call, ErrorReason, Handler, MAX_LONG_POLL, MemberAction, Reply,
+    SubmitRequest, Submitted, WaitAnswer,
     blob::Blobs,
     stream::{Duplex, StreamRequest},
     write_key::Sequence,
@@ -160,9 +160,7 @@ fn submit_batch(
         let mut outcomes = Vec::new();
         for request in requests {
             match sender.submit(request).await {
-                Err(error)
-                    if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Overloaded) =>
-                {
+                Err(error) if error.is_transient() => {
                     return Err(error);
                 }
                 outcome => outcomes.push(outcome),

@@ -43,15 +43,13 @@ impl Checkpoints {
         resumes: bool,
         consistency: Consistency,
     ) -> Result<Checkpoints, ApiError> {
-        let mut filter = BlobFilter { task, ..BlobFilter::new(job, BlobKind::Checkpoint) };
-        let mut trees = Vec::new();
+        let filter = BlobFilter { task, ..BlobFilter::new(job, BlobKind::Checkpoint) };
+
         // For a private job, the list fails with the remedy.
-        let mut has_more = original.remote().checkpoint_sync || original.command == [REDACTED];
-        while has_more {
-            let page = api.list_blobs(filter.clone(), consistency).await?;
-            trees.extend(page.blobs.iter().map(|it| (it.key.task, it.blob.tree.root)));
-            (filter.after, has_more) = (page.next, page.next.is_some());
-        }
+        let may_have_any = original.remote().checkpoint_sync || original.command == [REDACTED];
+        let all =
+            if may_have_any { blob::list_all(api, filter, consistency).await? } else { Vec::new() };
+        let trees = Vec::from_iter(all.iter().map(|it| (it.key.task, it.blob.tree.root)));
         let (mut tasks, mut saved) = (IndexSet::new(), IndexSet::new());
         trees.iter().for_each(|it| tasks.insert(it.0));
         let store = api.blobs().chunks(Scope::Job(job));

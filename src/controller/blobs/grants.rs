@@ -23,7 +23,7 @@ use super::{
 use crate::{calls::replica::store_error, history::History};
 use drigs_client::api::{ApiError, ErrorKind};
 use drigs_client::blob::{Subset, Summary, Tree};
-use drigs_core::model::{self, BlobHash, BlobKey, BlobRef, JobId, TreeRef, is_default};
+use drigs_core::model::{BlobHash, BlobKey, BlobRef, JobId, TreeRef, is_default};
 use drigs_core::state::Rejection;
 
 /// Number of cached hashes at which the cache is emptied.
@@ -88,8 +88,7 @@ impl GrantedTrees {
                 );
                 return Err(ApiError::new(ErrorKind::Denied, message));
             }
-            let Summary { root, size, .. } = chunks.summary;
-            *tree = TreeRef { root, size: model::Bytes(size) };
+            *tree = chunks.summary.tree();
         }
         Ok(())
     }
@@ -106,9 +105,7 @@ impl GrantedTrees {
         for granted in trees {
             let chunks = self.chunks(node, &granted).await?;
             if chunks.stored.contains(&hash) {
-                return Ok(Some(
-                    quorum::read(node.clone(), granted.0.0, hash).await.map_err(|it| it.error)?,
-                ));
+                return quorum::read(node.clone(), granted.0.0, hash).await.map(Some);
             }
             if let Some(chunk) = chunks.derived.get(&hash) {
                 return Ok(Some(chunk.clone()));

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _, stream};
+use futures::{FutureExt as _, StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::{
     sync::{mpsc, oneshot},
@@ -371,10 +371,7 @@ impl Collector {
         if let Some(hashes) = self.listings.get(root) {
             return Listing::new(hashes, None);
         }
-        let (node, owner) = (self.node.clone(), root.0.clone());
-        let store = walk::reader(move |hash| {
-            quorum::read(node.clone(), owner.clone(), hash).map_err(|it| it.error).boxed()
-        });
+        let store = walk::reader_of(self.node.clone(), root.0.clone());
         let (mut reading, mut batches, mut error) =
             (walk::chunks_at(store, root.1), Vec::new(), None);
         while let Some(batch) = reading.next().await {
@@ -422,7 +419,7 @@ async fn restore(
     owner: UserName,
     hash: BlobHash,
 ) -> Result<(), ApiError> {
-    let chunk = quorum::read(node.clone(), owner.clone(), hash).await.map_err(|it| it.error)?;
+    let chunk = quorum::read(node.clone(), owner.clone(), hash).await?;
     repository.put(&owner, vec![chunk], Purpose::Repair).await?;
     node.options.metrics.repaired_chunks.inc();
     Ok(())

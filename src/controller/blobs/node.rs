@@ -15,12 +15,11 @@ use super::{
     backend::{Backend, Key, blocking},
     config::{Bucket, StorageConfig},
     metrics::StorageMetrics,
-    peers::Peers,
+    peers::{Peers, leader_changed},
     refusals::{self, Refusals},
     repository::{Options, Purpose, Repository},
     search::PackSearch,
 };
-use crate::calls::replica::unavailable;
 use crate::store::backup_blobs::{self, Namespace};
 use drigs_client::api::{
     Answer, ApiError, ErrorKind,
@@ -199,8 +198,7 @@ impl LazyRepository {
         slot.take_if(|(known, opening)| *known < term || matches!(opening.peek(), Some(Err(_))));
         match slot.get_or_insert_with(|| (term, open().shared())) {
             (known, opening) if *known == term => opening.clone().boxed(),
-            _ => ready(Err(unavailable("the leader changed during the storage request; retry")))
-                .boxed(),
+            _ => ready(Err(leader_changed())).boxed(),
         }
     }
 

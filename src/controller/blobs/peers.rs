@@ -140,6 +140,6 @@ impl Peers {
     }
 }
 
-fn leader_changed() -> ApiError {
+pub fn leader_changed() -> ApiError {
     unavailable("the leader changed during the storage request; retry")
 }

@@ -15,7 +15,7 @@ use crate::calls::replica::unavailable;
 use crate::raft::NodeId;
 use drigs_client::api::{
     Answer, ApiError, ErrorKind,
-    blob::{ChunkHold, Operation, Response, no_such_chunk, unexpected_response},
+    blob::{ChunkHold, ChunkStore, Operation, Response, no_such_chunk, unexpected_response},
 };
 use drigs_core::model::{BlobHash, Collect as _, Sort as _, UserName};
 
@@ -56,7 +56,7 @@ impl Quorum {
 
     /// Stores chunks on a majority of the controllers. A much slower controller is not awaited; background repair copies the chunks
     /// to it later.
-    pub async fn put(&self, chunks: Vec<Bytes>, is_repair: bool) -> Result<(), ApiError> {
+    pub async fn write(&self, chunks: Vec<Bytes>, is_repair: bool) -> Result<(), ApiError> {
         self.broadcast(Operation::Put { owner: self.owner.clone(), chunks, is_repair })
             .await
             .map(drop)
@@ -130,8 +130,34 @@ impl Quorum {
     }
 }
 
+/// It performs no permission checks.
+impl ChunkStore for Quorum {
+    fn missing(&self, hashes: Vec<BlobHash>) -> Answer<Vec<BlobHash>> {
+        let this = self.clone();
+        Box::pin(async move { this.hold(hashes, ChunkHold::Upload).await })
+    }
+
+    fn put(&self, chunks: Vec<Bytes>) -> Answer<()> {
+        let this = self.clone();
+        Box::pin(async move { this.write(chunks, false).await })
+    }
+
+    fn get(&self, hash: BlobHash) -> Answer<Bytes> {
+        Box::pin(read(self.node.clone(), self.owner.clone(), hash))
+    }
+
+    fn put_bytes(&self) -> usize {
+        self.node.put_bytes() as usize
+    }
+}
+
 /// Reads a chunk from the first controller that has an intact copy.
-pub async fn read(node: Arc<Node>, owner: UserName, hash: BlobHash) -> Result<Bytes, ReadError> {
+pub async fn read(node: Arc<Node>, owner: UserName, hash: BlobHash) -> Result<Bytes, ApiError> {
+    find(&node, &owner, hash).await.map_err(|it| it.error)
+}
+
+/// Like [`read`], and says more about a failure.
+pub async fn find(node: &Arc<Node>, owner: &UserName, hash: BlobHash) -> Result<Bytes, ReadError> {
     let peers = &node.peers;
     // The leader has the bucket's index, which saves a LIST request.
     let first = node.config.bucket.as_ref().and(peers.leader().ok()).unwrap_or(peers.id());
@@ -140,7 +166,7 @@ pub async fn read(node: Arc<Node>, owner: UserName, hash: BlobHash) -> Result<By
     members.insert(0, first);
     let (mut lacking, mut error) = (BTreeSet::new(), no_such_chunk(hash));
     for id in members {
-        match send(&node, id, Operation::Get { owner: owner.clone(), hash }).await {
+        match send(node, id, Operation::Get { owner: owner.clone(), hash }).await {
             Ok(Response::Chunk(chunk)) => return Ok(chunk),
             Ok(_) => error = unexpected_response(),
             Err(cause) if cause.kind == ErrorKind::NotFound => lacking.extend([id]),
@@ -152,7 +178,7 @@ pub async fn read(node: Arc<Node>, owner: UserName, hash: BlobHash) -> Result<By
 }
 
 /// Runs a chunk operation on the controller `to`. If that is this controller, reads and writes of chunks bypass the network.
-fn send(node: &Arc<Node>, to: NodeId, operation: Operation) -> Answer<Response> {
+pub fn send(node: &Arc<Node>, to: NodeId, operation: Operation) -> Answer<Response> {
     let (node, is_local) = (node.clone(), to == node.peers.id());
     async move {
         match operation {

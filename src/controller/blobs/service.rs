@@ -32,9 +32,9 @@ use crate::{
 use drigs_client::api::{
     Answer, ApiError, BlobPage, ErrorKind, MemberAction,
     blob::{
-        Blobs, ChunkHold, ChunkStore, Commit, Exchange, GangRoots, MAX_BATCH_CHUNKS,
-        MAX_CHUNK_SIZE, MAX_NOTE_BYTES, MAX_PUT_BYTES, Operation, PeerRequest, Request, Response,
-        Scope, StorageStatus, is_full, unsupported,
+        Blobs, ChunkStore, Commit, Exchange, GangRoots, MAX_BATCH_CHUNKS, MAX_CHUNK_SIZE,
+        MAX_NOTE_BYTES, MAX_PUT_BYTES, Operation, PeerRequest, Request, Response, Scope,
+        StorageStatus, is_full, unsupported,
     },
 };
 use drigs_client::rpc::{
@@ -143,13 +143,14 @@ impl Storage {
         let this = self.clone();
         walk::reader(move |hash| {
             let (node, owner) = (this.service().map(|it| it.node.clone()), owner.clone());
-            Box::pin(async move { quorum::read(node?, owner, hash).await.map_err(|it| it.error) })
+            Box::pin(async move { quorum::read(node?, owner, hash).await })
         })
     }
 
     /// Like [`Self::reader`], but the store also takes chunks.
     pub(crate) fn writer(&self, owner: UserName) -> Result<Arc<dyn ChunkStore>, ApiError> {
-        late::store(&self.service()?.node, owner)
+        let node = &self.service()?.node;
+        Ok(Arc::new(Quorum::new(node, owner, node.peers.voters())?))
     }
 
     /// Records the tree `root` under `key`, for an attempt that may have ended. Call it on the leader.
@@ -270,6 +271,10 @@ impl Service {
         if !matches!(request, Request::Pause { .. }) {
             peers.require_floor().await?;
         }
+        let ask_leader = |worker: Uuid, operation: Operation| async move {
+            principal.require_acts_for(worker)?;
+            self.send(peers.leader()?, operation).await
+        };
         match request {
             // A worker probes the controllers like this.
             Request::Missing { scope, hashes } if hashes.is_empty() && is_preparation(&scope) => {
@@ -277,42 +282,23 @@ impl Service {
                 Ok(Response::Missing { hashes, put_bytes: self.node.put_bytes() })
             }
             Request::Missing { scope, hashes } => {
-                let quorum = self.writable(principal, scope).await?;
-                let hashes = quorum.hold(hashes, ChunkHold::Upload).await?;
+                let hashes = self.writable(principal, scope).await?.missing(hashes).await?;
                 Ok(Response::Missing { hashes, put_bytes: self.node.put_bytes() })
             }
-            Request::Put { scope, chunks } => self
-                .writable(principal, scope)
-                .await?
-                .put(chunks, false)
-                .await
-                .map(|()| Response::Done),
+            Request::Put { scope, chunks } => {
+                self.writable(principal, scope).await?.put(chunks).await.map(|()| Response::Done)
+            }
             Request::Get { scope: Scope::Output { .. }, .. } => {
                 Err(ApiError::new(ErrorKind::Denied, "output files can only be written"))
             }
             Request::Get { scope, hash } => {
                 self.read_chunk(principal, scope, hash).boxed().await.map(Response::Chunk)
             }
-            Request::Commit(commit) => {
-                principal.require_acts_for(commit.worker)?;
-                self.send(peers.leader()?, Operation::Commit(commit)).await
-            }
-            Request::CommitPart(commit) => {
-                principal.require_acts_for(commit.worker)?;
-                self.send(peers.leader()?, Operation::CommitPart(commit)).await
-            }
-            Request::CommitGang(commit) => {
-                principal.require_acts_for(commit.worker)?;
-                self.send(peers.leader()?, Operation::CommitGang(commit)).await
-            }
-            Request::Exchange(exchange) => {
-                principal.require_acts_for(exchange.worker)?;
-                self.send(peers.leader()?, Operation::Exchange(exchange)).await
-            }
-            Request::Packages(query) => {
-                principal.require_acts_for(query.worker)?;
-                self.send(peers.leader()?, Operation::Packages(query)).await
-            }
+            Request::Commit(it) => ask_leader(it.worker, Operation::Commit(it)).await,
+            Request::CommitPart(it) => ask_leader(it.worker, Operation::CommitPart(it)).await,
+            Request::CommitGang(it) => ask_leader(it.worker, Operation::CommitGang(it)).await,
+            Request::Exchange(it) => ask_leader(it.worker, Operation::Exchange(it)).await,
+            Request::Packages(it) => ask_leader(it.worker, Operation::Packages(it)).await,
             Request::Downloads { worker, attempt } => {
                 principal.require_acts_for(worker)?;
                 let (worker, ..) = self.assignment(worker, attempt).await?;
@@ -341,11 +327,9 @@ impl Service {
     async fn execute(&self, operation: Operation) -> Result<Response, ApiError> {
         let (node, peers) = (&self.node, &self.node.peers);
         Ok(match operation {
-            Operation::Hold { owner, hashes, hold } => node.hold(&owner, hashes, hold).await?,
-            Operation::Put { owner, chunks, is_repair } => {
-                node.put(&owner, chunks, is_repair).await?
+            Operation::Hold { .. } | Operation::Put { .. } | Operation::Get { .. } => {
+                quorum::send(node, peers.id(), operation).await?
             }
-            Operation::Get { owner, hash } => node.get(&owner, hash).await?,
             Operation::Commit(commit) => self.commit(commit, BlobChange::Commit).boxed().await?,
             Operation::CommitPart(commit) => {
                 self.commit(commit, BlobChange::CommitPart).boxed().await?
@@ -543,7 +527,7 @@ impl Service {
         };
         match self.granted.read(node, trees, hash).await? {
             Some(chunk) => Ok(chunk),
-            None => quorum::read(node.clone(), owner?, hash).await.map_err(|it| it.error),
+            None => quorum::read(node.clone(), owner?, hash).await,
         }
     }
 

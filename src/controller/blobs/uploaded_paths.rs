@@ -13,7 +13,7 @@ use super::{node::Node, walk};
 use crate::history::runs;
 use drigs_client::api::{ApiError, ErrorKind};
 use drigs_client::blob::{
-    self, Entry, Limits, SNAPSHOT_ARTIFACTS, SNAPSHOT_OTHER, Sink, Tree, checkpoint_path,
+    self, Entry, Limits, SNAPSHOT_ARTIFACTS, SNAPSHOT_OTHER, Tree, checkpoint_path,
     edits::synced_dir, relative_path,
 };
 use drigs_core::model::{BlobHash, BlobKey, BlobKind, Job, JobId, TaskId, UserName};
@@ -35,9 +35,6 @@ pub struct UploadedPaths {
 /// has a subdirectory in it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Place(Vec<(PathBuf, bool)>);
-
-#[derive(Default)]
-struct Paths(HashSet<PathBuf>);
 
 impl UploadedPaths {
     pub async fn of(
@@ -138,13 +135,6 @@ impl Place {
     }
 }
 
-impl Sink for Paths {
-    fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> blob::Result<()> {
-        self.0.insert(entry.path.clone());
-        blob::copy_contents(entry, contents, &mut |_| Ok(()))
-    }
-}
-
 /// Returns the paths of a job's upload, or `None` if it is no longer stored. `stored` has the trees that were already read.
 async fn list(
     node: &Arc<Node>,
@@ -159,10 +149,14 @@ async fn list(
         let read = blob::on_thread(move || {
             let mut archive = zstd::Decoder::new(&packed[..])
                 .map_err(|it| blob::Error::Corrupt(it.to_string()))?;
-            let mut paths = Paths::default();
-            blob::read_tar(&mut archive, Limits::default(), &mut paths).map(|()| paths)
+            let mut paths = HashSet::new();
+            let mut note = |entry: &Entry, contents: &mut dyn Read| {
+                paths.insert(entry.path.clone());
+                blob::copy_contents(entry, contents, &mut |_| Ok(()))
+            };
+            blob::read_tar(&mut archive, Limits::default(), &mut note).map(|()| paths)
         });
-        return Ok(Some(Arc::new(read.await?.0)));
+        return Ok(Some(Arc::new(read.await?)));
     };
     let is_kept = node.peers.replica.raft.read(|state| state.blobs.contains(&BlobKey::files(id)));
     let known = stored.get(&tree.root).cloned();

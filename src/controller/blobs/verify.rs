@@ -180,7 +180,7 @@ async fn verify_within(
     peers.check_term(term)?;
     Ok(Verified {
         epoch,
-        tree: TreeRef { root, size },
+        tree: tree.summary().tree(),
         commits: Arc::new(Mutex::new(Some(commits))),
         quorum,
         hashes: hashes.into_iter().collect(),
@@ -196,7 +196,7 @@ pub fn replicate(
     let quorum = quorum.clone();
     let copy = move |hash| {
         let quorum = quorum.clone();
-        async move { quorum.put(vec![read(&quorum, hash).await?], true).await }.boxed()
+        async move { quorum.write(vec![read(&quorum, hash).await?], true).await }.boxed()
     };
     stream::iter(hashes).map(copy).buffer_unordered(CONCURRENT_READS).boxed()
 }
@@ -211,7 +211,7 @@ pub fn reader(quorum: &Quorum) -> Arc<dyn ChunkStore> {
 fn read(quorum: &Quorum, hash: BlobHash) -> Answer<bytes::Bytes> {
     let (node, owner) = (quorum.node.clone(), quorum.owner.clone());
     Box::pin(async move {
-        let result = quorum::read(node, owner.clone(), hash).await;
+        let result = quorum::find(&node, &owner, hash).await;
         result.map_err(
             |failure| if failure.is_absent { incomplete(&owner, hash) } else { failure.error },
         )

@@ -43,9 +43,7 @@ pub fn chunks_at(
 
 /// Returns a read-only store of the chunks of `owner`. It performs no permission checks.
 pub fn reader_of(node: Arc<Node>, owner: UserName) -> Arc<dyn ChunkStore> {
-    reader(move |hash| {
-        Box::pin(quorum::read(node.clone(), owner.clone(), hash).map_err(|it| it.error))
-    })
+    reader(move |hash| Box::pin(quorum::read(node.clone(), owner.clone(), hash)))
 }
 
 /// Returns a read-only chunk store that fetches each chunk with the given callback.

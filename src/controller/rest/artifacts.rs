@@ -116,10 +116,11 @@ pub(super) async fn list(
     let _permit = app.transfer_permit()?;
     let (mut name_bytes, stored_at) = (0, stored.stored_at.map(|at| rfc3339(at.0)));
     let (mut entries, mut artifacts, mut position) = (stored.list(path), Vec::new(), 0);
+    let mut next_offset = None;
     while let Some(artifact) = entries.try_next().await? {
         if position == end || name_bytes > MAX_PAGE_NAME_BYTES {
-            let page = ArtifactPage { stored_at, artifacts, next_offset: Some(position) };
-            return Ok(with_warnings(Json(page), warnings));
+            next_offset = Some(position);
+            break;
         }
         if position >= start {
             name_bytes +=
@@ -128,7 +129,7 @@ pub(super) async fn list(
         }
         position += 1;
     }
-    Ok(with_warnings(Json(ArtifactPage { stored_at, artifacts, next_offset: None }), warnings))
+    Ok(with_warnings(Json(ArtifactPage { stored_at, artifacts, next_offset }), warnings))
 }
 
 /// Download a stored file, or a directory as a tar archive.
@@ -242,16 +243,7 @@ impl SelectQuery {
         let filter =
             StoredFilter { job: target.job(), kind, task: task.or(target.index()), attempt, node };
         let stored = StoredFiles::find_or_output(api, filter, Consistency::default()).await?;
-        let mut warnings = Vec::from_iter(stored.earlier_attempts());
-        // With checkpoint sync, artifacts continue across attempts. They can outlive the job's record.
-        if !warnings.is_empty()
-            && api
-                .job(filter.job, Consistency::default())
-                .await
-                .is_ok_and(|it| it.spec.remote().checkpoint_sync)
-        {
-            warnings.clear();
-        }
+        let warnings = Vec::from_iter(stored.earlier_attempts(api, Consistency::default()).await);
         Ok((stored, path, warnings))
     }
 }

@@ -19,9 +19,7 @@ use super::{
     submission,
 };
 use drigs_client::api::{
-    Api, Consistency, ErrorKind, Method, SecretOwner,
-    datasets::{self, from_artifacts},
-    json::rfc3339,
+    Api, Consistency, ErrorKind, Method, SecretOwner, datasets, json::rfc3339,
 };
 use drigs_client::blob::{self, Placement, Source};
 use drigs_client::spec;
@@ -98,7 +96,7 @@ async fn create_dataset(
         }
         (None, Some(job), None, None) => {
             let input = spec::input(&job).map_err(Problem::invalid)?;
-            let source = from_artifacts(&*api, &input).await?;
+            let source = datasets::from_job(&*api, &input, &mut |_| ()).await?;
             datasets::foreign_job(&*api, input.job, &user.user).await.map_or(Ok(source), Err)?
         }
         (None, None, Some(command), None) => DatasetSource::Command(command),

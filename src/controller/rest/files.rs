@@ -13,7 +13,6 @@ use super::{
 };
 use drigs_client::api::{Consistency, blob::Scope};
 use drigs_client::blob::{self, Limits, Progress};
-use drigs_core::model::{Bytes, TreeRef};
 
 /// Maximum number of bytes that the server reads and discards after the end marker of an uploaded tar archive. Archives can have
 /// padding there, and reading it lets the client finish its upload.
@@ -92,7 +91,7 @@ pub(super) async fn upload(
     });
     let (summary, times) = blob::run_with(feed, uploading).await?;
     let uploaded = Uploaded {
-        handle: TreeRef { root: summary.root, size: Bytes(summary.size) }.to_string(),
+        handle: summary.tree().to_string(),
         times: times.upload(&store).await?.to_string(),
         entries: summary.entries,
         size_bytes: summary.size,

@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 
 use crate::Failure;
 use drigs_client::blob::{
-    self, CopiedUpload, Dir, Entry, Error, Extractor, Kind, Limits, Placement, Sink, Sources,
+    self, CopiedUpload, Dir, Entry, Error, Extractor, Kind, Limits, Placement, Sink as _, Sources,
     TarWriter, Walked,
 };
 
@@ -27,25 +27,6 @@ enum Output {
     Directory(Dir),
     /// Standard output, a FIFO or a device.
     Stream(File),
-}
-
-/// Writes the copied files to stdout, a FIFO or a device: a single file unchanged, and anything else as a tar archive.
-struct StreamSink<'a> {
-    out: &'a File,
-    archive: TarWriter<'a>,
-    /// The path of the file or directory being copied. A regular file with exactly this path is written as is, not as a tar
-    /// archive.
-    file_name: &'a Path,
-    /// Whether the output is a tar archive; `None` until the first copied entry decides it.
-    is_archive: Option<bool>,
-    entries: &'a AtomicU64,
-}
-
-/// Extracts the copied files, and notes those that will replace local ones.
-struct DirectorySink<'a> {
-    extractor: Extractor,
-    replacing: Vec<PathBuf>,
-    bytes: &'a AtomicU64,
 }
 
 /// Wraps a reader, and counts the bytes that pass through it.
@@ -104,66 +85,60 @@ impl Destination {
         upload: Option<(CopiedUpload, Handle)>,
         count: &AtomicU64,
     ) -> blob::Result<Walked> {
-        match &self.output {
-            Output::Directory(dir) => {
-                let extractor = Extractor::new(dir, Limits::default())?;
-                let mut sink = DirectorySink { extractor, replacing: Vec::new(), bytes: count };
-                let mut report = sources.copy_to(&self.placement, &mut sink)?;
-                if let Some((upload, runtime)) = upload {
-                    let layout = (&self.placement, self.is_array);
-                    let kept = runtime.block_on(upload.keep_edits(
-                        &sink.extractor,
-                        &sink.replacing,
-                        layout,
-                    ))?;
-                    report.refused.extend(
-                        kept.map(|it| {
-                            format!("{it}. To replace local files anyway, add --overwrite")
-                        }),
-                    );
-                }
-                sink.extractor.finish()?;
-                Ok(report)
+        let mut extractor = match &self.output {
+            Output::Directory(dir) => Extractor::new(dir, Limits::default())?,
+            Output::Stream(out) => return write_stream(out, sources, &self.placement, count),
+        };
+        let mut replacing = Vec::new();
+        let mut extract = |entry: &Entry, contents: &mut dyn Read| {
+            if entry.kind != Kind::Directory && extractor.would_replace(&entry.path) {
+                replacing.push(entry.path.clone());
             }
-            Output::Stream(out) => {
-                let mut buffered = BufWriter::new(out);
-                let (archive, file_name) = (TarWriter::new(&mut buffered), &self.placement.file);
-                let mut sink =
-                    StreamSink { out, archive, file_name, is_archive: None, entries: count };
-                let report = sources.copy_to(&self.placement, &mut sink)?;
-                if sink.is_archive != Some(false) {
-                    sink.archive.finish()?;
-                }
-                Ok(report)
-            }
+            extractor.add(entry, &mut Counting { inner: contents, bytes: count })
+        };
+        let mut report = sources.copy_to(&self.placement, &mut extract)?;
+        if let Some((upload, runtime)) = upload {
+            let layout = (&self.placement, self.is_array);
+            let kept = runtime.block_on(upload.keep_edits(&extractor, &replacing, layout))?;
+            report.refused.extend(
+                kept.map(|it| format!("{it}. To replace local files anyway, add --overwrite")),
+            );
         }
+        extractor.finish()?;
+        Ok(report)
     }
 }
 
-impl Sink for StreamSink<'_> {
-    fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> blob::Result<()> {
-        self.entries.fetch_add(1, Relaxed);
-        let is_file = entry.path == self.file_name && entry.kind != Kind::Directory;
-        if !*self.is_archive.get_or_insert(!is_file) {
+/// Writes the copied files to stdout, a FIFO or a device: a single file unchanged, and anything else as a tar archive.
+fn write_stream(
+    mut out: &File,
+    sources: Sources,
+    placement: &Placement,
+    count: &AtomicU64,
+) -> blob::Result<Walked> {
+    let mut buffered = BufWriter::new(out);
+    let mut archive = TarWriter::new(&mut buffered);
+    // The first entry decides.
+    let mut is_archive = None;
+    let mut write = |entry: &Entry, contents: &mut dyn Read| {
+        count.fetch_add(1, Relaxed);
+        let is_file = entry.path == placement.file && entry.kind != Kind::Directory;
+        if !*is_archive.get_or_insert(!is_file) {
             return blob::copy_contents(entry, contents, &mut |data| {
-                self.out.write_all(data).map_err(|error| Error::io("cannot write output", error))
+                out.write_all(data).map_err(|error| Error::io("cannot write output", error))
             });
         }
-        if self.out.is_terminal() {
+        if out.is_terminal() {
             let message = "a directory is written as a tar archive, which cannot go to a terminal; redirect standard output to a file, or pipe it to tar";
             return Err(Error::Refused(message.into()));
         }
-        self.archive.add(entry, contents)
+        archive.add(entry, contents)
+    };
+    let report = sources.copy_to(placement, &mut write)?;
+    if is_archive != Some(false) {
+        archive.finish()?;
     }
-}
-
-impl Sink for DirectorySink<'_> {
-    fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> blob::Result<()> {
-        if entry.kind != Kind::Directory && self.extractor.would_replace(&entry.path) {
-            self.replacing.push(entry.path.clone());
-        }
-        self.extractor.add(entry, &mut Counting { inner: contents, bytes: self.bytes })
-    }
+    Ok(report)
 }
 
 impl<R: Read> Read for Counting<'_, R> {

@@ -3,7 +3,7 @@
 use std::{
     fs,
     io::Read,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -17,18 +17,11 @@ use tokio::{sync::oneshot, time::timeout};
 use crate::context::signals::{Signals, killed_by};
 use crate::{Failure, Session, screen::progress, setup::whoami};
 use drigs_client::api::{SecretOwner, datasets};
-use drigs_client::blob::{self, Download, Entry, Extractor, Limits, Sink};
+use drigs_client::blob::{self, Download, Entry, Extractor, Limits, Sink as _};
 use drigs_core::model::{Bytes, DatasetRef};
 
 /// How long an interrupted download may take to remove its temporary files.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Extracts the contents of the directory `base` of a tree, and counts their bytes.
-struct Contents {
-    extractor: Extractor,
-    base: PathBuf,
-    bytes: Arc<AtomicU64>,
-}
 
 pub async fn run(
     wanted: DatasetRef,
@@ -48,11 +41,11 @@ pub async fn run(
     let mut signals = Signals::catch(&[libc::SIGINT, libc::SIGTERM])?;
     let extractor = Extractor::new(&blob::open_dir(&dir)?, Limits::default())?;
     let bytes = Arc::new(AtomicU64::new(0));
-    let contents = Contents { extractor, base: base.to_owned(), bytes: bytes.clone() };
+    let (base, counter) = (base.to_owned(), bytes.clone());
     let (extracting, has_ended) = oneshot::channel::<()>();
     let download = tree.download(&selection.path, move |download| {
         let _extracting = extracting;
-        contents.extract(download)
+        extract(download, extractor, &base, &counter)
     });
     let (size, done) = (selection.range.end - selection.range.start, || bytes.load(Relaxed));
     let download = progress::show(&mut session.screen, "downloading", Some(size), &done, download);
@@ -70,20 +63,20 @@ pub async fn run(
     )
 }
 
-impl Contents {
-    fn extract(mut self, download: Download) -> blob::Result<()> {
-        download.copy_to(&mut self)?;
-        self.extractor.finish()
-    }
-}
-
-impl Sink for Contents {
-    fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> blob::Result<()> {
-        let path = entry.path.strip_prefix(&self.base).unwrap_or(&entry.path);
+/// Extracts the contents of the directory `base` of a tree, and counts their bytes.
+fn extract(
+    download: Download,
+    mut extractor: Extractor,
+    base: &Path,
+    bytes: &AtomicU64,
+) -> blob::Result<()> {
+    download.copy_to(&mut |entry: &Entry, contents: &mut dyn Read| {
+        let path = entry.path.strip_prefix(base).unwrap_or(&entry.path);
         if !path.as_os_str().is_empty() {
-            self.extractor.add(&entry.at(path), contents)?;
-            self.bytes.fetch_add(entry.size(), Relaxed);
+            extractor.add(&entry.at(path), contents)?;
+            bytes.fetch_add(entry.size(), Relaxed);
         }
         Ok(())
-    }
+    })?;
+    extractor.finish()
 }

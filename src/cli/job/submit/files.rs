@@ -211,9 +211,7 @@ impl Upload {
                     .note(format!("drigs: ignore rules exclude `{shown}`{more} from the upload"));
             }
         }
-        for warning in &self.warnings {
-            session.screen.note(format!("drigs: warning: {}", self.span.error(warning)));
-        }
+        session.screen.warn(self.warnings.iter().map(|it| self.span.error(it)));
         let api = session.api;
         let limit = api.rules(session.consistency).await?.settings.max_files_size;
         if self.size > limit {
@@ -290,9 +288,8 @@ impl Upload {
         if self.size > Files::MAX_SIZE {
             screen.note(format!("uploaded {} of files; sent {}", self.size, Bytes(counts.sent())));
         }
-        let (files, remote) =
-            (TreeRef { root: summary.root, size: Bytes(summary.size) }, request.spec.remote_mut());
-        (remote.files, remote.file_times) = (Some(files), Some(times));
+        let remote = request.spec.remote_mut();
+        (remote.files, remote.file_times) = (Some(summary.tree()), Some(times));
         request.spec.files = None;
         Ok(())
     }

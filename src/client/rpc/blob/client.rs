@@ -87,7 +87,7 @@ async fn try_each(
     let mut failure = None;
     for address in links.dialer.addresses() {
         match links.call(&address, body.clone(), wanted).await {
-            Err(error) if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Overloaded) => {
+            Err(error) if error.is_transient() => {
                 if failure.is_none() || !links.has_failed(&address) {
                     failure = Some(error);
                 }

@@ -343,9 +343,7 @@ impl Changes {
 /// Moves an error that a retry can cure to the outer result.
 fn unless_transient<T>(result: Result<T, ApiError>) -> Result<Result<T, ApiError>, ApiError> {
     match result {
-        Err(error) if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Overloaded) => {
-            Err(error)
-        }
+        Err(error) if error.is_transient() => Err(error),
         result => Ok(result),
     }
 }

@@ -18,11 +18,6 @@ const RECORD: &str = "artifacts.json";
 /// Upper bound for the space that an entry with an ordinary path takes besides its contents.
 const ENTRY_OVERHEAD: u64 = 2048;
 
-struct Bounded<'a> {
-    archive: TarWriter<'a>,
-    left: u64,
-}
-
 /// Whether only this task writes where its artifacts are.
 pub fn has_own_artifacts(dir: &AttemptDir, plan: &Plan) -> bool {
     plan.artifacts.is_empty()
@@ -55,13 +50,19 @@ pub async fn copy(dir: &AttemptDir, plan: &Plan) -> blob::Result<()> {
         }
         let file =
             create_private(&dir.path().join(ARCHIVE)).map_err(io_error("create", ARCHIVE))?;
-        let left = Space::spare_bytes(dir.path()) / 3;
+        let mut left = Space::spare_bytes(dir.path()) / 3;
         // This thread gets the rights of the job's user.
         let write = move || {
             let mut out = BufWriter::with_capacity(1 << 20, file);
-            let mut sink = Bounded { archive: TarWriter::new(&mut out), left };
-            let walked = artifacts::read(plan, &mut sink)?;
-            sink.archive.finish().map(|()| walked)
+            let mut archive = TarWriter::new(&mut out);
+            let walked = artifacts::read(plan, &mut |entry: &Entry, contents: &mut dyn Read| {
+                let full = || io_error("copy", &entry.path)(io::ErrorKind::StorageFull.into());
+                left = left
+                    .checked_sub(entry.size().saturating_add(ENTRY_OVERHEAD))
+                    .ok_or_else(full)?;
+                archive.add(entry, contents)
+            })?;
+            archive.finish().map(|()| walked)
         };
         let written = std::thread::Builder::new().spawn(write).map_err(io_error("write", ARCHIVE));
         let walked = written.and_then(|it| it.join().unwrap_or(Err(blob::Error::Cancelled)));
@@ -77,13 +78,4 @@ pub fn read(dir: &AttemptDir, plan: Plan, sink: &mut dyn Sink) -> blob::Result<W
     let Some(walked) = dir.read_record(RECORD) else { return artifacts::read(plan, sink) };
     let file = File::open(dir.path().join(ARCHIVE)).map_err(io_error("open", ARCHIVE))?;
     blob::read_tar(&mut BufReader::new(file), Limits::with_size(u64::MAX), sink).map(|()| walked)
-}
-
-impl Sink for Bounded<'_> {
-    fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> blob::Result<()> {
-        let left = self.left.checked_sub(entry.size().saturating_add(ENTRY_OVERHEAD));
-        self.left =
-            left.ok_or_else(|| io_error("copy", &entry.path)(io::ErrorKind::StorageFull.into()))?;
-        self.archive.add(entry, contents)
-    }
 }

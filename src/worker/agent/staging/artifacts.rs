@@ -1,7 +1,6 @@
 //! Reads an attempt's artifacts for an upload, and describes what was left out.
 
 use std::{
-    collections::BTreeSet,
     io::Read,
     path::{Path, PathBuf},
 };
@@ -14,13 +13,6 @@ use drigs_core::model::{Collect as _, EndReason, Ending};
 const MAX_LISTED: usize = 3;
 /// Maximum number of notes about links whose targets are not uploaded.
 const MAX_DANGLING: usize = 20;
-
-/// Passes entries on to an upload, and notes the links whose targets are not part of it.
-struct LinkCheck<'a> {
-    sink: &'a mut dyn Sink,
-    uploaded: BTreeSet<PathBuf>,
-    notes: Vec<String>,
-}
 
 /// Adds the artifacts of `plan` to `sink`. Gives the calling thread the rights of the job's user.
 pub fn read(plan: Plan, sink: &mut dyn Sink) -> blob::Result<Walked> {
@@ -40,9 +32,22 @@ pub fn read_in(
         paths.extend(glob::expand(dir.root(), Path::new(pattern))?);
     }
     let uploaded = paths.iter().filter_map(|path| blob::relative_path(path).ok()).into_set();
-    let mut check = LinkCheck { sink, uploaded, notes: Vec::new() };
+    let mut dangling = Vec::new();
+    let mut check = |entry: &Entry, contents: &mut dyn Read| {
+        if let Some(target) = entry.link_destination()?
+            && !target.ancestors().any(|path| uploaded.contains(path))
+            && dangling.len() < MAX_DANGLING
+        {
+            dangling.push(format!(
+                "stored the symbolic link `{}` without its target `{}`, which is not among the artifacts",
+                entry.path.display(),
+                Path::new(".").join(target).display()
+            ));
+        }
+        sink.add(entry, contents)
+    };
     let mut walked = blob::walk(dir.root(), &paths, WalkOptions::default(), &mut check)?;
-    walked.skipped.append(&mut check.notes);
+    walked.skipped.append(&mut dangling);
     // A wildcard also matches broken links.
     let is_named = |path: &PathBuf| patterns.iter().any(|it| Path::new(it) == path);
     let (named, matched): (Vec<_>, Vec<_>) = walked.missing.drain(..).partition(is_named);
@@ -87,22 +92,6 @@ pub fn record_problem(outcome: &mut Ending, reason: EndReason, problem: &str) {
         (false, Some(_)) => "the job's results are also incomplete",
     };
     outcome.append_message(&format!("{text}: {problem}"));
-}
-
-impl Sink for LinkCheck<'_> {
-    fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> blob::Result<()> {
-        if let Some(target) = entry.link_destination()?
-            && !target.ancestors().any(|path| self.uploaded.contains(path))
-            && self.notes.len() < MAX_DANGLING
-        {
-            self.notes.push(format!(
-                "stored the symbolic link `{}` without its target `{}`, which is not among the artifacts",
-                entry.path.display(),
-                Path::new(".").join(target).display()
-            ));
-        }
-        self.sink.add(entry, contents)
-    }
 }
 
 #[cfg(test)]

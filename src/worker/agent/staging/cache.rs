@@ -3,9 +3,8 @@
 //! After a cache error, the chunk is simply downloaded. The same directories hold whole [large files](super::large_files).
 
 use std::{
-    fs::{DirBuilder, File},
+    fs::File,
     io::{self, Read as _, Write as _},
-    os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
     time::SystemTime,
@@ -16,7 +15,7 @@ use parking_lot::Mutex;
 use rustix::fs::{ioctl_ficlone, statvfs};
 use tempfile::{NamedTempFile, TempPath, tempfile_in};
 
-use crate::data::attempt_dir::{DataDir, create_private};
+use crate::data::attempt_dir::{DataDir, create_owned_dir, create_private};
 use crate::data::room;
 use crate::system::{clock::boot_id, space::Space};
 use drigs_client::api::{
@@ -82,7 +81,7 @@ impl Cache {
     /// Whether the cache's file system has reflinks. Blocks.
     pub fn has_reflinks(&self) -> bool {
         let probe = || -> io::Result<bool> {
-            create_dir(&self.root)?;
+            create_owned_dir(&self.root, None)?;
             Ok(ioctl_ficlone(tempfile_in(&self.root)?, tempfile_in(&self.root)?).is_ok())
         };
         // A probe that fails, as on a full disk, is repeated at the next call.
@@ -98,7 +97,7 @@ impl Cache {
     /// Reserves `size` bytes, and creates a temporary file for them. Blocks.
     pub fn draft(&self, owner: &str, size: u64) -> io::Result<NamedTempFile> {
         let dir = self.dir_of(owner);
-        create_dir(&dir)?;
+        create_owned_dir(&dir, None)?;
         match self.reserve(size.next_multiple_of(BLOCK_SIZE))? {
             true => NamedTempFile::new_in(dir),
             false => Err(io::ErrorKind::StorageFull.into()),
@@ -135,7 +134,7 @@ impl Cache {
     }
 
     fn insert(&self, dir: &Path, hash: BlobHash, chunk: &[u8]) -> io::Result<()> {
-        create_dir(dir)?;
+        create_owned_dir(dir, None)?;
         if self.reserve((chunk.len() as u64).next_multiple_of(BLOCK_SIZE))? {
             // Readers verify the hash, so a partial file is harmless.
             create_private(&dir.join(hash.to_string()))?.write_all(chunk)?;
@@ -184,10 +183,6 @@ impl ChunkStore for CachedStore {
             Ok(chunk)
         })
     }
-}
-
-fn create_dir(path: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
 fn read_verified(path: &Path, hash: BlobHash) -> Option<Bytes> {

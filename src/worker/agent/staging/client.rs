@@ -180,7 +180,7 @@ impl Client {
                     ));
                 };
                 let error = match call(&current, attempt).await {
-                    Err(error) if is_transient(&error) => error,
+                    Err(error) if error.is_transient() => error,
                     result => return result,
                 };
                 debug!(%attempt, %error, "a transfer of job data failed; retrying");
@@ -258,8 +258,4 @@ pub fn is_store_failure(error: &blob::Error) -> bool {
                     ..
                 })
         )
-}
-
-fn is_transient(error: &ApiError) -> bool {
-    matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Overloaded)
 }

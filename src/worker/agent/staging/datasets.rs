@@ -23,7 +23,7 @@ use crate::data::datasets::{self, FILL_LOCK};
 use crate::data::settings::setup::Entry;
 use crate::system::{account::Account, space::Allowance};
 use drigs_client::{
-    blob::{self, Dir, Extractor, Kind, Limits, Sink, Tree},
+    blob::{self, Dir, Extractor, Kind, Limits, Sink as _, Tree},
     spawn_blocking,
 };
 use drigs_core::model::{Bytes, TreeRef};
@@ -96,7 +96,7 @@ impl DatasetDownload {
         let dir = user::open_dir(&partial)?;
         self.shortfall.ensure_space(&dir, size)?;
         let mut extractor = Extractor::new(&dir, Limits::with_size(self.tree.size.0))?;
-        download.copy_to(&mut Limited(&mut extractor, &self.fills.add(&self.name, size.0)))?;
+        extract(download, &mut extractor, &self.fills.add(&self.name, size.0))?;
         extractor.finish()?;
         let publish = || {
             let selected = partial.join(part);
@@ -129,19 +129,16 @@ pub fn link(working_dir: &Dir, name: &str, target: &Path) -> blob::Result<()> {
     removed.and_then(|()| parent.symlink_contents(target, last)).map_err(io_error("create", name))
 }
 
-/// Extracts with the worker's own rights, within an [`Allowance`].
-/// Records its progress in the [`Fill`].
-struct Limited<'a>(&'a mut Extractor, &'a Fill);
-
-impl Sink for Limited<'_> {
-    fn add(&mut self, entry: &blob::Entry, contents: &mut dyn Read) -> blob::Result<()> {
-        let Kind::File { .. } = entry.kind else { return self.0.add(entry, contents) };
-        let (mut file, mut allowance) = (self.0.create_file(entry)?, Allowance::default());
+/// Extracts with the worker's own rights, within an [`Allowance`]. Records its progress in `fill`.
+fn extract(download: blob::Download, extractor: &mut Extractor, fill: &Fill) -> blob::Result<()> {
+    download.copy_to(&mut |entry: &blob::Entry, contents: &mut dyn Read| {
+        let Kind::File { .. } = entry.kind else { return extractor.add(entry, contents) };
+        let (mut file, mut allowance) = (extractor.create_file(entry)?, Allowance::default());
         blob::copy_contents(entry, contents, &mut |data| {
-            self.1.advance(data.len() as u64);
+            fill.advance(data.len() as u64);
             let written =
                 allowance.take(&file, data.len() as u64).and_then(|()| file.write_all(data));
             written.map_err(|error| blob::Error::writing(&entry.path, error))
         })
-    }
+    })
 }

@@ -150,14 +150,11 @@ impl Uploader {
     }
 
     async fn send(&mut self, header: Header, ends: Offsets, is_last: bool) -> blob::Result<()> {
-        let store = self.client.store();
         while self.is_behind(&ends) {
             let start = if self.stored.is_none() { header.encode() } else { Vec::new() };
             let (offsets, ends) = (self.offsets.clone(), ends.clone());
             let (data, offsets) = self.read(move |dir| encode(dir, start, offsets, &ends)).await?;
-            let append =
-                blob::append(&store, self.stored.map(|it| it.root), log::FILE, data.into());
-            self.stored = Some(within(&self.client, CALL_TIMEOUT, append).await?);
+            self.append(data).await?;
             (self.offsets, self.is_committed) = (offsets, false);
         }
         if is_last
@@ -167,9 +164,7 @@ impl Uploader {
             let mut data = if self.stored.is_none() { header.encode() } else { Vec::new() };
             Record { rank: Some(log::CURVES_RANK), offset: 0, times: Vec::new(), bytes }
                 .encode(&mut data);
-            let append =
-                blob::append(&store, self.stored.map(|it| it.root), log::FILE, data.into());
-            self.stored = Some(within(&self.client, CALL_TIMEOUT, append).await?);
+            self.append(data).await?;
             self.with_curves = self.stored;
         }
         if let Some(stored) = self.stored.filter(|_| is_last || !self.is_committed) {
@@ -178,6 +173,13 @@ impl Uploader {
             self.is_committed = true;
             debug!(attempt = %self.client.attempt, bytes = self.offsets.values().sum::<u64>(), "output uploaded");
         }
+        Ok(())
+    }
+
+    async fn append(&mut self, data: Vec<u8>) -> blob::Result<()> {
+        let store = self.client.store();
+        let append = blob::append(&store, self.stored.map(|it| it.root), log::FILE, data.into());
+        self.stored = Some(within(&self.client, CALL_TIMEOUT, append).await?);
         Ok(())
     }
 

@@ -70,12 +70,8 @@ impl Checkpoints {
     }
 
     /// Returns the environment variables that point a job to its newest checkpoint. May block on a slow or hung file system.
-    pub fn restore(&self) -> Vec<(String, String)> {
-        self.restore_with_notices(&mut Vec::new())
-    }
-
-    /// Like [`Self::restore`], and adds messages for the job's output to `notices`.
-    pub(crate) fn restore_with_notices(&self, notices: &mut Vec<String>) -> Vec<(String, String)> {
+    /// Adds messages for the job's output to `notices`.
+    pub(crate) fn restore(&self, notices: &mut Vec<String>) -> Vec<(String, String)> {
         let found = self.outside.as_ref().and_then(|dir| hint(Path::new(dir), notices));
         let (Some(dir), Some(name)) = (&self.dir, found) else { return Vec::new() };
         // The number in Lightning's `last-v1.ckpt` is a version.
@@ -141,10 +137,10 @@ mod tests {
         let volumes = |inside: &str| {
             BTreeMap::from([(root.path().to_str().unwrap().to_owned(), inside.to_owned())])
         };
-        let env = checkpoints.clone().within(&volumes("/saved")).restore();
+        let env = checkpoints.clone().within(&volumes("/saved")).restore(&mut Vec::new());
         let expected =
             [("DRIGS_RESTORE_CHECKPOINT", "/saved/run/step-7"), ("DRIGS_RESTORE_STEP", "7")];
         assert_eq!(env, expected.map(|(name, value)| (name.to_owned(), value.to_owned())));
-        assert!(checkpoints.within(&volumes("/data")).restore().is_empty());
+        assert!(checkpoints.within(&volumes("/data")).restore(&mut Vec::new()).is_empty());
     }
 }

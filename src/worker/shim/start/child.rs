@@ -145,9 +145,7 @@ impl<'a> Child<'a> {
         resolved.env.entry("PWD".to_owned()).or_insert_with(|| dir.to_owned());
         let restored = resolved.env.remove(checkpoints::NOTICES).unwrap_or_default();
         notices.extend(restored.lines().map(str::to_owned));
-        resolved
-            .env
-            .extend(launch.checkpoints.iter().flat_map(|it| it.restore_with_notices(notices)));
+        resolved.env.extend(launch.checkpoints.iter().flat_map(|it| it.restore(notices)));
         let (activation, warning) = activate_with_shell(&mut resolved.env);
         notices.extend(activation);
         self.left_out = warning;

@@ -12,6 +12,8 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
+use percent_encoding::percent_decode_str;
+
 use drigs_client::spec::files::Selection;
 use drigs_core::model::{Collect as _, JobSpec, submit_context};
 
@@ -161,13 +163,7 @@ fn editable_project(dist_info: &Path) -> Option<PathBuf> {
     let json = fs::read(dist_info.join("direct_url.json")).ok()?;
     let json: serde_json::Value = serde_json::from_slice(&json).ok()?;
     let url = json["url"].as_str().filter(|_| json["dir_info"]["editable"] == true)?;
-    let mut parts = url.strip_prefix("file://")?.split('%');
-    let mut path = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let (code, rest) = part.split_at_checked(2)?;
-        path.push(u8::from_str_radix(code, 16).ok()?);
-        path.extend(rest.bytes());
-    }
+    let path = percent_decode_str(url.strip_prefix("file://")?).collect();
     fs::canonicalize(OsString::from_vec(path)).ok()
 }
 

@@ -111,7 +111,8 @@ pub fn combine(parts: &mut [Part], earlier: &[Part]) -> Option<usize> {
         let moves =
             Moves::new(own, all.iter().enumerate().filter(|it| it.0 != node).map(|it| it.1));
         let local: BTreeMap<_, _>;
-        (layer.items, local) = std::mem::take(&mut layer.items).into_iter().partition(|it| is_deleted(&it.1));
+        (layer.items, local) =
+            std::mem::take(&mut layer.items).into_iter().partition(|it| is_deleted(&it.1));
         // Each item has the cluster's time at which it was written or moved, and whether another node has moved it.
         let mut items = BTreeMap::<PathBuf, (Item, Micros, bool)>::new();
         let mut follow = |path: &Path, item: &Item, changes: &Changes, only_moved: bool| {
