@@ -11,7 +11,7 @@ use crate::screen::table::{Cell, Table};
 use crate::{Failure, Screen, Session};
 use drigs_client::api::TargetRef;
 use drigs_client::blob::{self, Artifact, StoredFiles, StoredFilter};
-use drigs_core::model::{BlobKind, Bytes, Input, TaskId};
+use drigs_core::model::{BlobKind, Bytes, Input};
 
 #[derive(Args, Clone, Debug)]
 pub struct ArtifactsArgs {
@@ -57,8 +57,7 @@ impl StoredArgs {
 
 /// Returns [`StoredFiles::earlier_attempts`] for the artifacts that `input` selects, as far as they are stored now.
 pub async fn input_warning(input: &Input, session: &Session<'_>) -> Option<String> {
-    let (job, task) = (input.job, input.task);
-    let target = task.map_or(TargetRef::Job(job), |index| TargetRef::Task(TaskId { job, index }));
+    let target = TargetRef::new(input.job, input.task);
     let stored = StoredArgs::default().find(target, session).await.ok()?;
     stored.earlier_attempts(session.api, session.consistency).await
 }

@@ -32,6 +32,11 @@ impl FromStr for TargetRef {
 }
 
 impl TargetRef {
+    /// Returns the task `index` of `job`, or else the whole job.
+    pub fn new(job: JobId, index: Option<u32>) -> TargetRef {
+        index.map_or(TargetRef::Job(job), |index| TargetRef::Task(TaskId { job, index }))
+    }
+
     /// Returns the task's index, or `None` for a whole job.
     pub fn index(self) -> Option<u32> {
         match self {

@@ -13,7 +13,7 @@ use crate::api::{
 use crate::blob::{self, Kind, Tree};
 use drigs_core::model::{
     BlobHash, BlobKind, Dependency, DependencyKind, IndexSet, JobId, JobSpec, Resume, ResumeOutput,
-    TaskId, WorkerName, submit_context::REDACTED,
+    WorkerName, submit_context::REDACTED,
 };
 
 const CONCURRENT_READS: usize = 8;
@@ -69,8 +69,7 @@ impl Checkpoints {
             true => api.output_files(OutputFilter { job, task, ..OutputFilter::default() }).await?,
             false => OutputReport::default(),
         };
-        let target =
-            task.map_or(TargetRef::Job(job), |index| TargetRef::Task(TaskId { job, index }));
+        let target = TargetRef::new(job, task);
         let is_unfinished = resumes && !api.explain(target, consistency).await?.state.is_final();
         Ok(Checkpoints { source: Resume { job, task }, tasks, saved, output, is_unfinished })
     }

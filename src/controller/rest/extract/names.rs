@@ -2,7 +2,7 @@
 
 use super::Problem;
 use drigs_client::api::{Api, ApiError, Consistency, ErrorKind, JobFilter, TargetRef};
-use drigs_core::model::{JobId, TaskId};
+use drigs_core::model::JobId;
 
 /// The most IDs that the error for an ambiguous name lists.
 const MAX_LISTED: usize = 5;
@@ -34,8 +34,7 @@ pub(super) async fn resolve(
             jobs.extend(find(api, name, owner, unique == Unique::AmongAll, MAX_LISTED).await?);
             jobs.dedup();
         }
-        let target =
-            |job| index.map_or(TargetRef::Job(job), |index| TargetRef::Task(TaskId { job, index }));
+        let target = |job| TargetRef::new(job, index);
         found.extend(jobs.into_iter().map(target));
     }
     match found[..] {

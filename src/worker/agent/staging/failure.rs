@@ -36,7 +36,10 @@ pub fn classify(error: &anyhow::Error) -> Failure {
 
 /// Whether a full disk has caused `error`.
 pub fn lacks_room(error: &anyhow::Error) -> bool {
-    io_cause(error).is_some_and(is_disk_full)
+    match error.downcast_ref() {
+        Some(blob::Error::Io { source, .. }) => is_disk_full(source),
+        Some(_) | None => error.downcast_ref().is_some_and(is_disk_full),
+    }
 }
 
 /// If `error` says that the working directory is not writable, adds the job's Unix user and a suggested fix to it.
@@ -54,11 +57,4 @@ pub fn explain_denial(error: blob::Error, plan: &Plan) -> blob::Error {
 /// Whether `error` means that the disk is full. An exceeded user quota does not count.
 fn is_disk_full(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::StorageFull
-}
-
-fn io_cause(error: &anyhow::Error) -> Option<&io::Error> {
-    match error.downcast_ref() {
-        Some(blob::Error::Io { source, .. }) => Some(source),
-        Some(_) | None => error.downcast_ref(),
-    }
 }
