@@ -39,3 +39,6 @@ pub use self::{
     snapshots::location::sweep as sweep_checkpoints,
     transfers::{Event, Transfers},
 };
+
+#[cfg(test)]
+mod tests;

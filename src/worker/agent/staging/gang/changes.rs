@@ -192,6 +192,7 @@ pub fn from_nanos(at: i64) -> Micros {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use drigs_core::model::Collect as _;
 
     /// Returns where the file `theirs` of another node ends up. `own` has the mover's files and `moves` its moves, with times in
     /// milliseconds.

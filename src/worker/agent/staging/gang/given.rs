@@ -135,34 +135,3 @@ fn identities(listing: &Listing) -> impl Iterator<Item = (&PathBuf, u64)> {
         Some((path, hash(&[&parent.to_le_bytes(), &name.to_le_bytes(), rest].concat())))
     })
 }
-
-#[cfg(test)]
-mod tests {
-    use super::{super::select::tests::Job, *};
-
-    #[test]
-    fn only_unchanged_files_of_other_nodes_are_foreign() {
-        let mut job = Job::new();
-        job.save("c/own c/theirs c/rewritten d/theirs d/gone", "x");
-        let list = |job: &Job| Listing::read(&job.dir()).unwrap();
-        let given = Files::new(&list(&job), Path::new(""), &|it| !it.ends_with("own"));
-        job.save("c/rewritten c/new", "x");
-        job.dir()
-            .remove_file("d/gone")
-            .and_then(|()| job.dir().rename("d", &job.dir(), "e"))
-            .unwrap();
-
-        let mut listing = list(&job);
-        let origins = given.separate(&mut listing, Path::new(""));
-        let files =
-            listing.files().map(|(path, _)| (path.to_str().unwrap(), origins.times[path] == KEPT));
-        assert_eq!(
-            files.into_map(),
-            [("c/new", false), ("c/own", true), ("c/rewritten", false)].into()
-        );
-        assert_eq!(
-            origins.deleted,
-            ["d", "d/gone", "d/theirs"].map(|it| path_id(Path::new(it))).into()
-        );
-    }
-}

@@ -2,7 +2,7 @@
 
 pub mod continuation;
 pub mod inputs;
-mod large_files;
+pub mod large_files;
 pub mod snapshot;
 pub mod takeover;
 pub mod write;
