@@ -39,8 +39,10 @@ impl Look {
 
     /// Adds `listing`, which is of `dir`.
     pub fn add(&mut self, prefix: Option<&'static Path>, dir: WorkingDir, listing: Listing) {
-        let place =
-            |path: PathBuf| prefix.map_or(path.clone(), |it| blob::snapshot_path(it, &path));
+        let place = |path: PathBuf| match prefix {
+            Some(it) if !it.as_os_str().is_empty() || blob::checkpoint_path(&path) != Some(&path) => blob::snapshot_path(it, &path),
+            Some(_) | None => path,
+        };
         self.listing.append(&mut listing.into_iter().map(|(path, it)| (place(path), it)).collect());
         self.dirs.push((prefix, dir));
     }

@@ -73,7 +73,7 @@ impl Node {
                 .map(|it| it.0)
                 .or_else(|| new.listing.keys().find(|it| !old.listing.contains_key(*it)));
             let is_exact = round.suspends || (changed.is_none() && !old.has_hidden_writes());
-            if !is_exact || !old.is_running {
+            if !is_exact || !old.is_running || (!round.suspends && !new.is_running) {
                 return Err(blob::Error::Changed(
                     changed.map(|it| it.display().to_string()).unwrap_or_default(),
                 ));
