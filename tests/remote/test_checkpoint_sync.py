@@ -52,15 +52,18 @@ class CheckpointSync(CheckpointTest):
             self.assertEqual(self.logs(f"{job}.{task}", "--attempt", 1), "ready\n")
 
     def test_a_gang_resumes_from_a_step_with_all_shards(self):
-        self.add_worker()
-        self.add_worker()
+        workers = [self.add_worker(), self.add_worker()]
         script = """if [ $DRIGS_ATTEMPT != 1 ]; then cat $DRIGS_RESTORE_CHECKPOINT/*; [ $DRIGS_NODE = 1 ] || touch out; exit; fi
-            cd $DRIGS_CHECKPOINT_DIR
-            for step in $(seq $((3 - DRIGS_NODE))); do mkdir step-$step; echo $step.$DRIGS_NODE >step-$step/shard-$DRIGS_NODE; done
+            cd $DRIGS_CHECKPOINT_DIR; save() { mkdir step-$1; echo $1.$DRIGS_NODE >step-$1/shard-$DRIGS_NODE; }
+            save 1; save 2; until [ -e /var/tmp/go ]; do sleep 0.1; done; [ $DRIGS_NODE = 1 ] || { save 3; echo ahead; }
             sleep 600"""
         job = self.submit("--nodes", 2, "--artifacts", "out", "--", "sh", "-ec", script)
         self.wait_for_checkpoint(job, "step-2/shard-0")
         self.wait_for_checkpoint(job, "step-2/shard-1")
+        for it in workers:
+            it.shell("touch /var/tmp/go")
+        self.cluster.wait_for_output(job, "ahead")
+        time.sleep(6)
         self.assertNotIn("step-3", str(self.cluster.json("artifacts", "--checkpoint", job)))
         self.cluster.drigs("requeue", job)
         self.cluster.wait_for_state(job, "COMPLETED")

@@ -94,13 +94,12 @@ class SavedWork(ClusterTest):
         self.cluster.drigs("storage", "settings", "--user", "ann", "--quota", "3M")
         self.output(self.submit("head -c 2M /dev/urandom >out", "--checkpoint-sync", "--artifacts", "out", token=self.cluster.token("ann")))
 
-    def test_a_file_that_stays_open_keeps_its_last_version_and_the_rest_is_stored(self):
-        script = """cd $DRIGS_CHECKPOINT_DIR; [ $DRIGS_ATTEMPT = 2 ] || { echo whole >metrics.h5; exit 1; }
-            exec 3>metrics.h5; for step in $(seq 100); do echo $step | tee step-$step.pt >&3; sleep 5; done"""
+    def test_a_file_that_stays_open_is_stored_as_far_as_the_checkpoint(self):
+        script = """cd $DRIGS_CHECKPOINT_DIR; [ $DRIGS_ATTEMPT = 2 ] || { echo old >metrics.h5; exit 1; }
+            exec 3>metrics.h5; for step in 1 2 3; do sleep 5; echo $step >&3; echo $step >step-$step.pt; done; sleep 600"""
         job = self.submit(script, "--checkpoint-sync", "--retry", 1)
-        wait_for("a checkpoint", lambda: "step-1.pt" in str(self.cluster.json("artifacts", "--checkpoint", job)), interval=1)
-        self.assertEqual(self.cluster.drigs("cp", "--checkpoint", f"{job}:metrics.h5", "-").stdout, "whole\n")
-        self.cluster.wait_for_output(job, "left out `metrics.h5`")
+        wait_for("a checkpoint", lambda: "step-3.pt" in str(self.cluster.json("artifacts", "--checkpoint", job)), interval=1)
+        self.assertEqual(self.cluster.drigs("cp", "--checkpoint", f"{job}:metrics.h5", "-").stdout, "1\n2\n3\n")
         self.cluster.drigs("cancel", job)
 
     def test_a_rerun_keeps_its_index_and_resumes_only_if_asked(self):

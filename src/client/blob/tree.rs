@@ -52,6 +52,8 @@ pub struct Selection {
     /// The path after following symbolic links.
     pub path: PathBuf,
     pub is_file: bool,
+    /// Those of a file.
+    pub attributes: Option<Attributes>,
     /// The byte range of the selected files within the concatenation of all files in the snapshot.
     pub range: Range<u64>,
 }
@@ -142,9 +144,14 @@ impl Tree {
         let mut path = relative_path(requested)?;
         'lookup: for _ in 0..=MAX_LINKS {
             if path.as_os_str().is_empty() {
-                return Ok(Selection { path, is_file: false, range: 0..self.summary.size });
+                return Ok(Selection {
+                    path,
+                    is_file: false,
+                    attributes: None,
+                    range: 0..self.summary.size,
+                });
             }
-            let (mut range, mut is_file) = (None::<Range<u64>>, false);
+            let (mut range, mut is_file, mut attributes) = (None::<Range<u64>>, false, None);
             let mut entries = self.entries();
             while let Some(Listed { entry, offset }) = entries.try_next().await? {
                 if let Ok(rest) = path.strip_prefix(&entry.path)
@@ -155,12 +162,13 @@ impl Tree {
                 }
                 if entry.path.starts_with(&path) {
                     is_file = entry.path == path && entry.kind != Kind::Directory;
+                    attributes = entry.attributes.filter(|_| is_file);
                     let start = range.filter(|_| !is_file).map_or(offset, |range| range.start);
                     range = Some(start..offset + entry.size());
                 }
             }
             let missing = || Error::NotFound(format!("`{}` does not exist", path.display()));
-            return Ok(Selection { range: range.ok_or_else(missing)?, is_file, path });
+            return Ok(Selection { range: range.ok_or_else(missing)?, is_file, attributes, path });
         }
         Err(Error::Refused(format!(
             "`{}` passes through more than {MAX_LINKS} symbolic links",

@@ -166,6 +166,12 @@ pub(super) async fn download(
         path.file_name().map_or_else(|| format!("job-{target}").into(), ToOwned::to_owned);
     let is_file = selection.is_file && !stored.is_array && format.is_none();
     let length = selection.range.end - selection.range.start;
+    let time = selection
+        .attributes
+        .filter(|_| is_file)
+        .and_then(|it| jiff::Timestamp::try_from(it.time()).ok());
+    let modified =
+        time.map(|it| [(header::LAST_MODIFIED, it.strftime("%a, %d %b %Y %T GMT").to_string())]);
     let mut layout = None;
     let bytes = if is_file {
         tree.read(selection.range)
@@ -182,7 +188,7 @@ pub(super) async fn download(
         archive(stored.sources(path), placement, warnings_file)
     };
     let response = respond(bytes, name.as_bytes(), is_file.then_some(length), permit).await?;
-    Ok(with_warnings((layout, response), warnings))
+    Ok(with_warnings((layout, modified, response), warnings))
 }
 
 /// Returns a download named `name`, and holds `permit` until it ends. A single file has a `length`, and an archive has none.

@@ -29,7 +29,7 @@ pub fn attempts_dir(path: &Path) -> Option<&Path> {
 
 /// Checks that this worker can [`mount`] at `path`, and creates the empty directories that this needs.
 ///
-/// A path that is not [verified](drigs_client::blob::output::Origin::is_verified) may be a job's choice. Nothing is created for it, and
+/// A path that is not [verified](drigs_client::blob::Origin::is_verified) may be a job's choice. Nothing is created for it, and
 /// it must be in a directory that no job can have made or can replace.
 pub fn prepare(path: &Path, is_verified: bool) -> io::Result<()> {
     // The namespace ends with the thread.

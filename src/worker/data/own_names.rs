@@ -44,7 +44,10 @@ mod tests {
     #[test]
     fn only_whole_generated_names_are_recognized() {
         let kinds = |name: &str| (is_temporary(name.as_ref()), is_set_apart(name.as_ref()));
-        for name in [".drigs-partial-0123456789abcdef0123456789abcdef", ".drigs-12.0.1-0123456789ab-train.sh"] {
+        for name in [
+            ".drigs-partial-0123456789abcdef0123456789abcdef",
+            ".drigs-12.0.1-0123456789ab-train.sh",
+        ] {
             assert_eq!(kinds(name), (true, false), "{name}");
         }
         for name in [&incomplete("run/step-1"), ".drigs-rerun-0123abcd"] {

@@ -129,8 +129,7 @@ fn explain_names_each_condition() {
 #[test]
 fn a_worker_with_layers_rules_out_older_ones_for_a_job_with_snapshots() {
     let mut it = fixture(
-        "level 34
-         worker old cpus 4 gangs
+        "worker old cpus 4 gangs
          job saves cpus 2 files code 1M resumable
          job plain cpus 2 files code 1M",
     );

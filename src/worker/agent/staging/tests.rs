@@ -49,21 +49,33 @@ async fn upload(store: &Store, capture: Capture, look: Look, about: About) -> Bl
 
 fn target(dir: &Path) -> Target {
     let dir = dir.to_owned();
-    Target { enter: Arc::new(move || blob::open_dir(&dir)), is_own: true, shortfall: Arc::default() }
+    Target {
+        enter: Arc::new(move || blob::open_dir(&dir)),
+        is_own: true,
+        shortfall: Arc::default(),
+    }
 }
 
 /// Describes each path by all that a restore must keep.
 fn state(dir: &Path) -> BTreeMap<PathBuf, String> {
     let describe = |path: &Path| {
         let (it, target) = (path.symlink_metadata().unwrap(), path.read_link().ok());
-        let contents = it.is_file().then(|| (blake3::hash(&fs::read(path).unwrap()), it.nlink(), it.blocks() * 1024 < it.len()));
-        format!("{:o} {:?} {target:?} {contents:?}", it.mode(), (!it.is_symlink()).then(|| it.modified().unwrap()))
+        let contents = it.is_file().then(|| {
+            (blake3::hash(&fs::read(path).unwrap()), it.nlink(), it.blocks() * 1024 < it.len())
+        });
+        format!(
+            "{:o} {:?} {target:?} {contents:?}",
+            it.mode(),
+            (!it.is_symlink()).then(|| it.modified().unwrap())
+        )
     };
     look_at(dir).listing.into_keys().map(|path| (path.clone(), describe(&dir.join(path)))).collect()
 }
 
 fn change(dir: &Path, rng: &mut StdRng) {
-    let mut pick = || dir.join(["a", "b", "d", "d/a", "d/e", "d/e/a", ".drigs-output.json"].choose(rng).unwrap());
+    let mut pick = || {
+        dir.join(["a", "b", "d", "d/a", "d/e", "d/e/a", ".drigs-output.json"].choose(rng).unwrap())
+    };
     let (path, other) = (pick(), pick());
     let is_file = path.symlink_metadata().is_ok_and(|it| it.is_file());
     if path.ancestors().chain(other.ancestors()).any(Path::is_symlink) {
@@ -77,9 +89,16 @@ fn change(dir: &Path, rng: &mut StdRng) {
         4 => fs::rename(path, other),
         5 => symlink([&other, Path::new("../missing"), Path::new("b")].choose(rng).unwrap(), path),
         6 if is_file => fs::hard_link(path, other),
-        7 if is_file => fs::set_permissions(path, Permissions::from_mode(0o600 | rng.random_range(0..0o200))),
-        8 => File::open(path).and_then(|it| it.set_modified(UNIX_EPOCH + Duration::from_nanos(rng.random_range(0..1 << 60)))),
-        _ => File::create(path).and_then(|it| it.set_len(3 << 20).and_then(|()| it.write_all_at(b"data", rng.random_range(0..3 << 20)))),
+        7 if is_file => {
+            fs::set_permissions(path, Permissions::from_mode(0o600 | rng.random_range(0..0o200)))
+        }
+        8 => File::open(path).and_then(|it| {
+            it.set_modified(UNIX_EPOCH + Duration::from_nanos(rng.random_range(0..1 << 60)))
+        }),
+        _ => File::create(path).and_then(|it| {
+            it.set_len(3 << 20)
+                .and_then(|()| it.write_all_at(b"data", rng.random_range(0..3 << 20)))
+        }),
     };
 }
 
@@ -87,8 +106,10 @@ fn change(dir: &Path, rng: &mut StdRng) {
 #[tokio::test]
 async fn a_restored_layer_is_the_directory_of_its_instant() {
     for seed in 0..100 {
-        let ([from, to, spool], mut rng) = ([(); 3].map(|()| tempfile::tempdir().unwrap()), StdRng::seed_from_u64(seed));
-        let (store, mut capture): (Store, _) = (Arc::new(MemoryStore::default()), Capture::with_spool(spool.path()));
+        let ([from, to, spool], mut rng) =
+            ([(); 3].map(|()| tempfile::tempdir().unwrap()), StdRng::seed_from_u64(seed));
+        let (store, mut capture): (Store, _) =
+            (Arc::new(MemoryStore::default()), Capture::with_spool(spool.path()));
         let mut work = |count| (0..count).for_each(|_| change(from.path(), &mut rng));
         work(20);
         std::thread::sleep(Duration::from_millis(seed % 2 * 25));
@@ -109,9 +130,11 @@ async fn a_restored_layer_is_the_directory_of_its_instant() {
 
 #[tokio::test]
 async fn a_large_log_is_stored_as_it_was_and_a_file_without_a_copy_must_not_change() {
-    let ([from, to], store): (_, Store) = ([(); 2].map(|()| tempfile::tempdir().unwrap()), Arc::new(MemoryStore::default()));
+    let ([from, to], store): (_, Store) =
+        ([(); 2].map(|()| tempfile::tempdir().unwrap()), Arc::new(MemoryStore::default()));
     write(from.path(), "log", vec![1; 2 << 20]);
-    let (mut look, expected, mut capture) = (look_at(from.path()), state(from.path()), Capture::with_spool(to.path()));
+    let (mut look, expected, mut capture) =
+        (look_at(from.path()), state(from.path()), Capture::with_spool(to.path()));
     look.writers.insert(look.listing[Path::new("log")].inode, Access::Appended);
     capture.update(&look, true).unwrap();
     File::options().append(true).open(from.path().join("log")).unwrap().write_all(b"more").unwrap();
@@ -123,8 +146,12 @@ async fn a_large_log_is_stored_as_it_was_and_a_file_without_a_copy_must_not_chan
 
     let look = look_at(from.path());
     write(from.path(), "log", "rewritten");
-    let fill = move |sink: &mut dyn Sink| Capture::default().send(&look, About::default(), &|_| {}, sink);
-    assert!(matches!(blob::upload(&store, &Progress::default(), fill).await, Err(blob::Error::Changed(_))));
+    let fill =
+        move |sink: &mut dyn Sink| Capture::default().send(&look, About::default(), &|_| {}, sink);
+    assert!(matches!(
+        blob::upload(&store, &Progress::default(), fill).await,
+        Err(blob::Error::Changed(_))
+    ));
 }
 
 /// The file system is declared to have reflinks but usually declines each one, as reported for ZFS (treeverse/dvc#10743,
@@ -139,10 +166,16 @@ async fn an_unchanged_large_file_comes_from_its_owners_cache() {
     };
     // Returns how many files came from the cache.
     let run = async |cache: &Arc<Cache>, owner: &str| {
-        let (store, to): (Store, _) = (Arc::new(MemoryStore::default()), tempfile::tempdir().unwrap());
+        let (store, to): (Store, _) =
+            (Arc::new(MemoryStore::default()), tempfile::tempdir().unwrap());
         let root = upload(&store, Capture::default(), look_at(from.path()), About::default()).await;
         let (layer, cache) = (Layer::read(&store, root).await.unwrap(), Some((cache, owner)));
-        let cached = super::restore::large_files::LargeFiles::take(cache, &mut layer.clone()).await.unwrap().0.cached.len();
+        let cached = super::restore::large_files::LargeFiles::take(cache, &mut layer.clone())
+            .await
+            .unwrap()
+            .0
+            .cached
+            .len();
         restore(layer, &target(to.path()), cache).await.unwrap();
         assert_eq!(state(to.path()), state(from.path()));
         // The job overwrites its copy in place.
@@ -158,14 +191,26 @@ async fn an_unchanged_large_file_comes_from_its_owners_cache() {
     ["a", "c", "e"].into_iter().for_each(|it| save(it, it));
     write(from.path(), "b", "small");
     let cache = new_cache("large", 128 << 20, true);
-    assert_eq!([run(&cache, "ann").await, run(&cache, "ann").await, run(&cache, "bob").await], [0, 3, 0]);
+    assert_eq!(
+        [run(&cache, "ann").await, run(&cache, "ann").await, run(&cache, "bob").await],
+        [0, 3, 0]
+    );
     save("c", "edited");
     assert_eq!(run(&cache, "ann").await, 2);
-    for (path, _) in look_at(&root.path().join("large/cache")).listing.iter().filter(|it| it.1.is_file()) {
-        File::options().write(true).open(root.path().join("large/cache").join(path)).unwrap().set_len(4096).unwrap();
+    for (path, _) in
+        look_at(&root.path().join("large/cache")).listing.iter().filter(|it| it.1.is_file())
+    {
+        File::options()
+            .write(true)
+            .open(root.path().join("large/cache").join(path))
+            .unwrap()
+            .set_len(4096)
+            .unwrap();
     }
     assert_eq!([run(&cache, "ann").await, run(&cache, "ann").await], [0, 3]);
-    for (name, limit, has_reflinks, most) in [("two", 12 << 20, true, 2), ("none", 1 << 20, true, 0), ("plain", 128 << 20, false, 0)] {
+    for (name, limit, has_reflinks, most) in
+        [("two", 12 << 20, true, 2), ("none", 1 << 20, true, 0), ("plain", 128 << 20, false, 0)]
+    {
         let cache = new_cache(name, limit, has_reflinks);
         run(&cache, "ann").await;
         assert!(run(&cache, "ann").await <= most, "{name}");
@@ -186,14 +231,23 @@ struct Job {
 
 impl Job {
     fn new() -> Job {
-        Job { root: tempfile::tempdir().unwrap(), watch: Watch::new(1000 * SECOND), now: 1000 * SECOND, times: BTreeMap::new(), open: Vec::new() }
+        Job {
+            root: tempfile::tempdir().unwrap(),
+            watch: Watch::new(1000 * SECOND),
+            now: 1000 * SECOND,
+            times: BTreeMap::new(),
+            open: Vec::new(),
+        }
     }
 
     fn save(&mut self, paths: &str, text: &str) {
         for path in paths.split(' ') {
             write(self.root.path(), path, text);
             self.now += 1000;
-            File::open(self.root.path().join(path)).unwrap().set_modified(UNIX_EPOCH + Duration::from_micros(self.now)).unwrap();
+            File::open(self.root.path().join(path))
+                .unwrap()
+                .set_modified(UNIX_EPOCH + Duration::from_micros(self.now))
+                .unwrap();
             self.times.insert(path.into(), self.now);
         }
     }
@@ -206,7 +260,8 @@ impl Job {
         let mut look = Look { at: self.now as i64 * 1000, ..look_at(self.root.path()) };
         look.listing.retain(|_, it| it.is_file());
         look.listing.iter_mut().for_each(|(path, it)| it.changed = self.times[path] as i64 * 1000);
-        look.writers.extend(self.open.iter().map(|it| (look.listing[Path::new(it)].inode, Access::Open)));
+        look.writers
+            .extend(self.open.iter().map(|it| (look.listing[Path::new(it)].inode, Access::Open)));
         look
     }
 
@@ -236,13 +291,22 @@ impl Job {
 
 #[test]
 fn the_files_of_one_save_are_learned_whatever_their_names_and_pauses() {
-    for (first, second, pause) in [("model.pt", "optimizer.pt", 3), ("a", "b", 50), ("s-#/x", "s-#/y", 3), ("last.ckpt", "state-#", 10)] {
+    for (first, second, pause) in [
+        ("model.pt", "optimizer.pt", 3),
+        ("a", "b", 50),
+        ("s-#/x", "s-#/y", 3),
+        ("last.ckpt", "state-#", 10),
+    ] {
         let mut job = Job::new();
         job.save("config", "x");
         job.delay();
         for step in 1..=4 {
             job.save(&first.replace('#', &step.to_string()), "x");
-            assert_eq!((0..pause).filter(|_| job.scan()).count(), usize::from(step == 1), "{first} {step}");
+            assert_eq!(
+                (0..pause).filter(|_| job.scan()).count(),
+                usize::from(step == 1),
+                "{first} {step}"
+            );
             job.save(&second.replace('#', &step.to_string()), "x");
             assert_eq!(job.delay(), 2, "{first} {step}");
         }
@@ -292,14 +356,19 @@ fn a_deletion_is_a_change_but_that_of_the_only_checkpoint_waits_for_the_next() {
     job.delay();
     for (path, seconds) in [("run.lock", 2), ("step-1", 2), ("step-2", 62)] {
         job.delete(path);
-        assert_eq!([End::Killed, End::Failed].map(|it| job.cut_short(it)), [seconds > 2, false], "{path}");
+        assert_eq!(
+            [End::Killed, End::Failed].map(|it| job.cut_short(it)),
+            [seconds > 2, false],
+            "{path}"
+        );
         assert_eq!(job.delay(), seconds, "{path}");
     }
 }
 
 #[test]
 fn only_a_save_that_was_cut_short_keeps_the_last_state_from_being_stored() {
-    let ends: [fn(Micros) -> End; 4] = [|_| End::Stopped, End::Failed, End::Killed, |_| End::Rebooted];
+    let ends: [fn(Micros) -> End; 4] =
+        [|_| End::Stopped, End::Failed, End::Killed, |_| End::Rebooted];
     for (paths, text, expected) in [
         ("model.pt optim.pt", "whole", [false; 4]),
         ("model.pt optim.pt", ZIP, [false; 4]),
@@ -328,7 +397,8 @@ fn a_node_that_is_one_save_behind_is_late_and_one_that_is_further_has_stopped_sa
         let mut job = Job::new();
         job.save(name, "x");
         job.scan();
-        let shapes = job.watch.shapes(&|_| (Writes { count, is_undercounted: false }, count.into()));
+        let shapes =
+            job.watch.shapes(&|_| (Writes { count, is_undercounted: false }, count.into()));
         Status { at: job.now + waited * SECOND, shapes, ..Status::default() }
     };
     for (other, count, waited, expected) in [
@@ -339,7 +409,11 @@ fn a_node_that_is_one_save_behind_is_late_and_one_that_is_further_has_stopped_sa
         ("shard1.pt", 1, 0, Level::Uneven),
         ("rank1.log", 2, 0, Level::Even),
     ] {
-        assert_eq!(judge(&[status("shard0.pt", 3, 0), status(other, count, waited)], true), expected, "{other} {count}");
+        assert_eq!(
+            judge(&[status("shard0.pt", 3, 0), status(other, count, waited)], true),
+            expected,
+            "{other} {count}"
+        );
     }
 }
 
@@ -377,7 +451,13 @@ struct Task {
 impl Task {
     async fn new() -> Task {
         let (store, top) = (Arc::new(MemoryStore::default()), tempfile::tempdir().unwrap());
-        let mut task = Task { store, top, attempt: "1.0.0".parse().unwrap(), nodes: Vec::new(), snapshot: Vec::new() };
+        let mut task = Task {
+            store,
+            top,
+            attempt: "1.0.0".parse().unwrap(),
+            nodes: Vec::new(),
+            snapshot: Vec::new(),
+        };
         task.restart(2).await;
         task
     }
@@ -408,12 +488,22 @@ impl Task {
         let mut parts = Vec::new();
         for (node, (path, observer)) in (0..).zip(&self.nodes) {
             let (mut observed, mut look) = (observer.read(), look_at(path));
-            observed.deleted = observer.given.checkpoints.separate(&mut look.listing, Path::new("")).1;
-            let gang = Gang { changes: observed.changes(&look.listing, 0), ..Gang::default() }.to_json();
-            let about = About { node, gang, taken: Some((self.attempt, UNIX_EPOCH)), ..About::default() };
-            parts.push(Part::read(&self.store, upload(&self.store, Capture::default(), look, about).await).await.unwrap());
+            observed.deleted =
+                observer.given.checkpoints.separate(&mut look.listing, Path::new("")).1;
+            let gang =
+                Gang { changes: observed.changes(&look.listing, 0), ..Gang::default() }.to_json();
+            let about =
+                About { node, gang, taken: Some((self.attempt, UNIX_EPOCH)), ..About::default() };
+            parts.push(
+                Part::read(&self.store, upload(&self.store, Capture::default(), look, about).await)
+                    .await
+                    .unwrap(),
+            );
         }
-        let earlier = Part::of_snapshot(&self.store, &self.snapshot, self.attempt, parts.len() as u32).await.unwrap();
+        let earlier =
+            Part::of_snapshot(&self.store, &self.snapshot, self.attempt, parts.len() as u32)
+                .await
+                .unwrap();
         assert_eq!(combine(&mut parts, &earlier), None);
         self.snapshot.clear();
         for (node, Part { mut layer, gang }) in (0..).zip(parts) {
@@ -425,8 +515,11 @@ impl Task {
 
     /// Describes the files of a node as `PATH:CONTENTS`.
     fn files(&self, node: usize) -> String {
-        let (dir, listing): (_, Listing) = (&self.nodes[node].0, look_at(&self.nodes[node].0).listing);
-        let describe = |path: &PathBuf| Some(format!("{}:{}", path.display(), fs::read_to_string(dir.join(path)).ok()?));
+        let (dir, listing): (_, Listing) =
+            (&self.nodes[node].0, look_at(&self.nodes[node].0).listing);
+        let describe = |path: &PathBuf| {
+            Some(format!("{}:{}", path.display(), fs::read_to_string(dir.join(path)).ok()?))
+        };
         Vec::from_iter(listing.keys().filter_map(describe)).join(" ")
     }
 }
@@ -435,7 +528,9 @@ impl Task {
 #[tokio::test]
 async fn restored_copies_never_replace_newer_shards_whatever_the_number_of_nodes() {
     let mut task = Task::new().await;
-    for (text, next, expected) in [("1", 2, "a:1 b:1"), ("2", 3, "a:2 b:2"), ("3", 2, "a:3 b:3 c:3"), ("4", 2, "a:4 b:4 c:3")] {
+    for (text, next, expected) in
+        [("1", 2, "a:1 b:1"), ("2", 3, "a:2 b:2"), ("3", 2, "a:3 b:3 c:3"), ("4", 2, "a:4 b:4 c:3")]
+    {
         // File times come from a coarse clock.
         tokio::time::sleep(Duration::from_millis(20)).await;
         task.write_all(&["a", "b", "c"], text);
@@ -477,7 +572,10 @@ async fn a_save_that_one_node_renames_before_the_next_stays_whole_also_after_a_r
         if step >= 4 {
             task.restart(2).await;
             let before = step - 1;
-            assert_eq!(task.files(0), format!("last/a:{step} last/b:{step} old/a:{before} old/b:{before}"));
+            assert_eq!(
+                task.files(0),
+                format!("last/a:{step} last/b:{step} old/a:{before} old/b:{before}")
+            );
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     }

@@ -12,6 +12,7 @@ use super::{
     AttemptDir,
     given::{Found, GivenFiles, Source, walk},
 };
+use crate::system::files::create_private;
 use crate::system::space::Amount;
 use crate::system::tree::Next;
 
@@ -19,6 +20,9 @@ use crate::system::tree::Next;
 pub const EXPENDABLE: &str = "expendable";
 /// Name of an empty file that marks an attempt whose results could not be uploaded. It overrides [`EXPENDABLE`].
 pub const KEEP: &str = "keep";
+
+/// Name of an empty file that marks an attempt of which the worker has deleted output files.
+const INCOMPLETE: &str = "incomplete";
 
 /// An output file. Several hard links to one inode count as one file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,9 +88,18 @@ pub fn list(dir: &AttemptDir, declared: &BTreeSet<u64>) -> Vec<OutputFile> {
 
 /// Deletes the output files with these `inodes`. Skips those that cannot be deleted.
 pub fn delete(dir: &AttemptDir, inodes: &BTreeSet<u64>) {
+    // A full disk may accept the marker only afterwards.
+    let mark = || create_private(&dir.path().join(INCOMPLETE));
+    let marked = mark();
     delete_where(dir, &GivenFiles::read(dir), &|file, is_output| {
         is_output && inodes.contains(&file.stat.st_ino)
     });
+    let _ = marked.or_else(|_| mark());
+}
+
+/// Whether the worker has deleted some output files, so that the rest is a state that the job never had.
+pub fn is_incomplete(dir: &AttemptDir) -> bool {
+    dir.path().join(INCOMPLETE).exists()
 }
 
 /// Deletes the unchanged given files. Skips those that cannot be deleted, and all if that cannot be recorded.

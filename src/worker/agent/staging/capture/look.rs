@@ -22,7 +22,7 @@ pub struct Look {
     pub writers: BTreeMap<u64, Access>,
     /// When the listing began, in nanoseconds since the Unix epoch.
     pub at: i64,
-    /// Whether the job had neither ended nor been told to stop.
+    /// Whether the job's command had begun, and had neither ended nor been told to stop.
     pub is_running: bool,
 }
 
@@ -40,7 +40,11 @@ impl Look {
     /// Adds `listing`, which is of `dir`.
     pub fn add(&mut self, prefix: Option<&'static Path>, dir: WorkingDir, listing: Listing) {
         let place = |path: PathBuf| match prefix {
-            Some(it) if !it.as_os_str().is_empty() || blob::checkpoint_path(&path) != Some(&path) => blob::snapshot_path(it, &path),
+            Some(it)
+                if !it.as_os_str().is_empty() || blob::checkpoint_path(&path) != Some(&path) =>
+            {
+                blob::snapshot_path(it, &path)
+            }
             Some(_) | None => path,
         };
         self.listing.append(&mut listing.into_iter().map(|(path, it)| (place(path), it)).collect());

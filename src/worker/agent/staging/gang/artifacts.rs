@@ -22,12 +22,6 @@ use drigs_client::blob::{
 };
 use drigs_core::model::{BlobHash, BlobKind, Collect as _};
 
-/// Passes on all entries but the `foreign` ones.
-struct Filter<'a> {
-    foreign: BTreeSet<PathBuf>,
-    sink: &'a mut dyn Sink,
-}
-
 /// Uploads what `read` supplies, without the foreign files, and commits the artifacts of the nodes that have ended.
 pub async fn store(
     client: &Client,
@@ -59,7 +53,9 @@ pub async fn store(
     let about = About { gang: Gang { changes, ..Gang::default() }.to_json(), ..About::default() };
     let fill = move |sink: &mut dyn Sink| {
         sink.describe(Description { about, ..Description::default() });
-        read(&mut Filter { foreign, sink })
+        read(&mut |entry: &Entry, contents: &mut dyn Read| {
+            if foreign.contains(&entry.path) { Ok(()) } else { sink.add(entry, contents) }
+        })
     };
     let (summary, mut walked) = blob::upload(&client.store(), &Progress::default(), fill).await?;
     walked.skipped.extend(problem.map(|it| {
@@ -138,13 +134,4 @@ async fn commit(
     let roots = parts.iter().zip(roots).map(|((node, _), root)| NodeRoot { node: *node, root });
     client.commit_gang(BlobKind::Artifacts, roots.collect(), sequence, true).await?;
     Ok(notes)
-}
-
-impl Sink for Filter<'_> {
-    fn add(&mut self, entry: &Entry, contents: &mut dyn Read) -> blob::Result<()> {
-        match self.foreign.contains(&entry.path) {
-            true => Ok(()),
-            false => self.sink.add(entry, contents),
-        }
-    }
 }

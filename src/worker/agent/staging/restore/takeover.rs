@@ -11,7 +11,7 @@ use crate::agent::staging::output::origin;
 use crate::agent::staging::saves::signs::{End, Signs};
 use crate::agent::staging::snapshots::scanner::Record;
 use crate::agent::staging::{plan::Plan, user::WorkingDir};
-use crate::data::attempt_dir::{AttemptDir, DataDir, FILES, given::GivenFiles};
+use crate::data::attempt_dir::{AttemptDir, DataDir, FILES, given::GivenFiles, output_files};
 use crate::data::{curves::history, results};
 use drigs_client::{blob::Origin, proc::boot_id};
 use drigs_core::model::AttemptId;
@@ -37,7 +37,7 @@ impl Earlier {
         let (old, given, exit) = (Plan::read(&dir).ok()??, GivenFiles::read(&dir), dir.exit()?);
         // The attempt may be from another cluster, or have only one node's files.
         if (&old.cluster, &old.account, old.nodes) != (&plan.cluster, &plan.account, 1)
-            || !given.is_whole()
+            || !is_whole(&dir, &given)
         {
             return None;
         }
@@ -93,7 +93,7 @@ impl Earlier {
     }
 
     fn dir(&self) -> io::Result<AttemptDir> {
-        let dir = self.data.find(self.attempt).filter(|it| GivenFiles::read(it).is_whole());
+        let dir = self.data.find(self.attempt).filter(|it| is_whole(it, &GivenFiles::read(it)));
         dir.ok_or_else(|| {
             io::Error::other(format!(
                 "the files of attempt {} were deleted meanwhile",
@@ -101,4 +101,9 @@ impl Earlier {
             ))
         })
     }
+}
+
+/// Whether the worker has deleted none of the files.
+fn is_whole(dir: &AttemptDir, given: &GivenFiles) -> bool {
+    given.is_whole() && !output_files::is_incomplete(dir)
 }

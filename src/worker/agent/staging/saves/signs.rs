@@ -8,7 +8,7 @@ use crate::agent::staging::gang::changes::{Micros, SECOND, from_nanos};
 use crate::data::checkpoint_dir::entry::{LATEST, entry_of, read_pointer};
 use crate::data::checkpoint_dir::formats::{self, Integrity};
 use crate::data::checkpoint_dir::listing::below;
-use crate::data::checkpoint_dir::names::{is_log, series, step};
+use crate::data::checkpoint_dir::names::{is_log, is_weights, series, step};
 use crate::data::symptom::{self, Symptom};
 use drigs_core::model::{EndReason, Ending};
 
@@ -126,7 +126,11 @@ impl<'a> Signs<'a> {
             (it.is_rewritten || !it.is_temporary())
                 && self.is_unfinished(it, is_recent && is_suspect)
         };
-        let is_usual = |it: &&Slot| (it.count > 1 || it.is_weights()) && !it.is_optional();
+        let is_usual = |it: &&Slot| {
+            let are_weights =
+                it.is_weights() && it.leader.as_ref().is_some_and(|it| is_weights(it.as_ref()));
+            (it.count > 1 || are_weights) && !it.is_optional()
+        };
         let missing = || {
             self.missing(at?)
                 .find(is_usual)

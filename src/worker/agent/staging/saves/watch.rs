@@ -64,6 +64,8 @@ pub struct Slot {
     pub open_since: Option<Micros>,
     /// Whether it grew like a large save at the last look.
     pub is_growing: bool,
+    /// Whether a checkpoint was saved while it stayed open.
+    is_overtaken: bool,
     /// Whether a look has found the last write in progress.
     pub was_open: bool,
     pub deleted_at: Option<Micros>,
@@ -133,6 +135,11 @@ impl Watch {
             }
             is_saved(look, slot.path(), file)
         });
+        let closed = self.slots.iter().filter(|it| it.open_since.is_none() && it.is_weights());
+        let saved_at = closed.map(|it| it.written_at).max().unwrap_or(0);
+        self.slots
+            .iter_mut()
+            .for_each(|it| it.is_overtaken = it.open_since.is_some_and(|at| at + QUIET < saved_at));
         self.slots.drain(..self.slots.len().saturating_sub(MAX_SLOTS));
         (self.seen_at, self.scanned_at) = (now, if is_scan { now } else { self.scanned_at });
         self.seen = seen.filter(|_| !is_changed).or_else(|| Some(look.listing.clone()));
@@ -233,7 +240,9 @@ impl Slot {
     /// Whether it changes all the time, or has stayed open since its first write, as a database does.
     pub fn is_restless(&self) -> bool {
         match self.open_since {
-            Some(_) => self.count <= 1 && !self.is_weights() && !self.is_growing,
+            Some(_) => {
+                self.count <= 1 && (!self.is_weights() || self.is_overtaken) && !self.is_growing
+            }
             None => self.streak.0 >= RESTLESS_SCANS,
         }
     }

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    fs::File,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant, SystemTime},
@@ -19,6 +20,7 @@ use crate::agent::staging::saves::level::Status;
 use crate::agent::staging::{client::Client, output::origin, user};
 use crate::data::attempt_dir::{AttemptDir, DataDir};
 use crate::data::control::{ToAgent, notify_agent};
+use crate::data::settings::setup::SETUP_LOCK;
 use crate::data::suspension::{self, Suspension};
 use drigs_client::blob::{self, About, Progress, Sink, StatCache};
 use drigs_client::spawn_blocking;
@@ -88,13 +90,15 @@ impl Node {
                 (suspends.then(|| Pause::begin(&node)).transpose()?, node.dir.exit().is_none());
             let pids = if is_running { suspension::processes(&node.dir) } else { Some(Vec::new()) };
             let (marker, account) = (node.dir.stop_marker(), scanner.plan.account.clone());
-            let is_stopping = marker.exists();
+            let setup = File::open(node.dir.path().join(SETUP_LOCK));
+            // The files of a setup become given ones when it ends.
+            let is_idle = marker.exists() || setup.is_ok_and(|it| it.try_lock_shared().is_err());
             user::switch_thread(account.as_ref())?;
             let (mut look, observed) = scanner.look(pids.as_deref())?;
             drop(scanner);
             // The files that a signal has closed are not finished. The last snapshot decides about them.
             look.is_running =
-                is_running && !is_stopping && !(is_alone && main.is_some_and(|it| it.is_exiting()));
+                is_running && !is_idle && !(is_alone && main.is_some_and(|it| it.is_exiting()));
             work(&node, Seen { look, observed }, pause)
         })
         .await
@@ -130,8 +134,10 @@ impl Node {
     /// Prepares `capture` for the files of `look`, and returns a message if it leaves old checkpoints out. Call it as the job's user.
     pub fn prepare(&self, capture: &mut Capture, look: &Look) -> Option<String> {
         let (dir, limit) = self.scanner.lock().budget();
-        let (known, was_refused) =
-            (self.memory.lock().known.clone(), self.memory.lock().was_refused);
+        let (known, was_refused, obsolete) = {
+            let memory = self.memory.lock();
+            (memory.known.clone(), memory.was_refused, memory.obsolete.clone())
+        };
         // Another node of a gang may not have finished the newest save.
         let depth = 1 + usize::from(self.link.is_some());
         let old = dir
@@ -154,7 +160,6 @@ impl Node {
             ),
         };
         (capture.known, capture.omitted) = (known, old);
-        let obsolete = self.memory.lock().obsolete.clone();
         let files = look.listing.iter().filter(|it| !obsolete.is_empty() && !it.1.is_dir());
         let files = files.filter(|(path, it)| {
             obsolete

@@ -6,18 +6,19 @@
 //!    files once more, and fails if they have changed.
 //! 4. Each node uploads its layer. The coordinator combines those, and commits them.
 
-use std::{sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use futures::future::try_join_all;
 use tracing::info;
 
 use super::link::{Note, Outcome, Round, SILENT_AFTER, Step, View};
 use super::node::{Node, Pause, Seen};
-use crate::agent::staging::capture::copies::Capture;
+use crate::agent::staging::capture::{copies::Capture, look::Look};
 use crate::agent::staging::gang::combine::{Gang, Part, combine, has_renamings};
 use crate::agent::staging::saves::level::{self, Level, Status};
+use crate::agent::staging::user;
 use drigs_client::api::blob::{NodeRoot, Peer};
-use drigs_client::blob::{self, Tree};
+use drigs_client::blob::{self, Tree, writers::Access};
 use drigs_core::model::{BlobHash, BlobKind};
 
 /// A job stays suspended for at most this long while its node hears nothing from the leader.
@@ -32,7 +33,7 @@ pub struct Fixed {
     pause: Option<Pause>,
 }
 
-/// The error of a round that another node has given up.
+/// The error of a round that another node has given up, or whose job is ending.
 fn given_up() -> blob::Error {
     blob::Error::Cancelled
 }
@@ -63,22 +64,20 @@ impl Node {
             blob::on_thread(move || pause.end()).await?;
         }
         self.post(round, Step::Fixed);
-        let check = move |node: &Node, later: Seen, _| {
-            let (old, new) = (&seen.look, &later.look);
-            let changed = old
-                .listing
-                .iter()
-                .find(|(path, it)| new.listing.get(*path) != Some(it) || !it.is_settled(old.at));
-            let changed = changed
-                .map(|it| it.0)
-                .or_else(|| new.listing.keys().find(|it| !old.listing.contains_key(*it)));
-            let is_exact = round.suspends || (changed.is_none() && !old.has_hidden_writes());
-            if !is_exact || !old.is_running || (!round.suspends && !new.is_running) {
-                return Err(blob::Error::Changed(
-                    changed.map(|it| it.display().to_string()).unwrap_or_default(),
-                ));
+        let later = if round.suspends {
+            None
+        } else {
+            Some(self.look(false, |_, seen, _| Ok(seen.look)).await?)
+        };
+        let (node, account) = (self.clone(), self.scanner.lock().plan.account.clone());
+        let check = move || {
+            let old = &seen.look;
+            if let Some(path) = later.as_ref().and_then(|new| difference(old, new)) {
+                return Err(blob::Error::Changed(path.display().to_string()));
             }
-            drop(later);
+            if !old.is_running || later.is_some_and(|it| !it.is_running) {
+                return Err(given_up());
+            }
             capture.copy_appended();
             let mut record = node.record.lock();
             record.watch.observe(old, false);
@@ -88,7 +87,7 @@ impl Node {
             let described = (node.status(&record, &seen, true), omission);
             Ok(Fixed { capture, seen: Arc::new(seen), described, pause: held })
         };
-        self.look(false, check).await
+        user::run(account.as_ref(), check).await
     }
 
     /// Takes the last step, and returns the round's outcome.
@@ -223,6 +222,15 @@ impl Node {
         }
         Ok(())
     }
+}
+
+/// Returns a path that may have changed between two looks.
+fn difference<'a>(old: &'a Look, new: &'a Look) -> Option<&'a PathBuf> {
+    let changed = old.listing.iter().find(|(path, it)| {
+        let is_hidden = old.access(it).is_some_and(|it| it != Access::Appended);
+        new.listing.get(*path) != Some(it) || !it.is_settled(old.at) || is_hidden
+    });
+    changed.map(|it| it.0).or_else(|| new.listing.keys().find(|it| !old.listing.contains_key(*it)))
 }
 
 /// Fails if a node is silent, or has left the round.
