@@ -1,4 +1,4 @@
-"""A job on two machines resumes from the snapshots of the previous release, also while its workers have different versions."""
+"""A job on two machines resumes from the snapshots of the previous release, and goes on while its workers are upgraded."""
 
 import dataclasses
 import unittest
@@ -37,16 +37,21 @@ class TwoNodeCheckpoints(unittest.TestCase):
         self.finish()
 
     def test_goes_on_during_an_upgrade(self):
-        for step, daemon in enumerate([*self.cluster.controllers, self.second, self.first], 3):
-            self.upgrade(daemon)
+        for step, daemons in enumerate([self.cluster.controllers, [self.second, self.first]], 3):
+            self.upgrade(*daemons)
             self.save(step)
         self.act("requeue")
         self.finish()
 
-    def test_resumes_on_an_old_and_a_new_worker(self) -> None:
+    def test_the_last_snapshot_stays_while_the_workers_differ(self) -> None:
         self.upgrade(*self.cluster.controllers, self.first)
-        self.save(3)
+        for run, ranks in self.ranks.items():
+            run.train(ranks, 3)
+        self.act("hold")
         self.act("requeue")
+        self.wait_until_stopped()
+        self.upgrade(self.second)
+        self.act("release")
         self.finish()
 
     def finish(self):

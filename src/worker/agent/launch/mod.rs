@@ -274,6 +274,9 @@ impl LaunchBuilder {
             let text = notices.join("\n").replace('\0', "");
             launch.env.insert(checkpoints::NOTICES.to_owned(), text);
         }
+        launch.env.extend(
+            staged.and_then(|it| Some((checkpoints::SOURCE.to_owned(), it.source.clone()?))),
+        );
         if container.is_none() && portion.is_some() {
             nccl::mark_default(&mut launch.env, &work.env);
         }

@@ -59,6 +59,8 @@ pub struct Staged {
     pub controllers: Vec<String>,
     /// Messages for the job's output about the restored snapshot.
     pub checkpoint_notices: Vec<String>,
+    /// Says which files a resumable job continues from.
+    pub source: Option<String>,
     pub draft: Arc<Draft>,
     _task_dir: Option<TaskDir>,
     /// Keeps the datasets from being evicted before the shim holds them.
@@ -177,12 +179,18 @@ impl Download {
                     .context("cannot read the job's checkpoint")?,
             );
         }
-        if let Some(about) = layers.first().filter(|_| remote.resumable).map(|it| &it.about) {
-            let taken =
-                about.taken.map(|(id, at)| format!(" that attempt {id} took {} ago", age(at)));
-            checkpoint_notices
-                .push(format!("continuing from the snapshot{}", taken.unwrap_or_default()));
-        }
+        let source = earlier.as_ref().map(|it| {
+            format!(
+                "continuing from the files of attempt {} on this worker, which last changed {} ago",
+                it.attempt,
+                age(it.changed_at)
+            )
+        });
+        let source = source.or_else(|| {
+            let taken = layers.first().filter(|_| remote.resumable)?.about.taken;
+            let taken = taken.map(|(id, at)| format!(" that attempt {id} took {} ago", age(at)));
+            Some(format!("continuing from the snapshot{}", taken.unwrap_or_default()))
+        });
         if directories.is_private && (remote.resumable || remote.resume_output.is_some()) {
             if earlier.is_none() {
                 continuation =
@@ -311,6 +319,7 @@ impl Download {
             secrets,
             controllers,
             checkpoint_notices,
+            source,
             draft,
             _task_dir: task_dir,
             dataset_locks,
@@ -318,7 +327,7 @@ impl Download {
         })
     }
 
-    /// Returns the directory that the attempt takes over, and adds a message about it to `notices`.
+    /// Returns the directory that the attempt takes over, or adds to `notices` why it does not.
     async fn find_earlier(
         &self,
         plan: &Plan,
@@ -349,16 +358,14 @@ impl Download {
                 return Ok(None);
             }
         }
-        notices.push(match &earlier.cut {
-            None => format!("continuing from the files of attempt {id} on this worker, which last changed {} ago", age(earlier.changed_at)),
-            Some(path) => format!(
-                "the files of attempt {id} are not used, because `{}` seems unfinished; `drigs cp --attempt {} {}: DIR` copies them",
-                path.to_string_lossy().escape_debug(),
-                id.number,
-                id.task
-            ),
-        });
-        Ok(Some(earlier).filter(|it| it.cut.is_none()))
+        let Some(path) = &earlier.cut else { return Ok(Some(earlier)) };
+        notices.push(format!(
+            "the files of attempt {id} are not used, because `{}` seems unfinished; `drigs cp --attempt {} {}: DIR` copies them",
+            path.to_string_lossy().escape_debug(),
+            id.number,
+            id.task
+        ));
+        Ok(None)
     }
 
     /// Restores the snapshot with these `layers`, and returns messages for the job's output. `is_new` is about the checkpoint directory.

@@ -25,6 +25,8 @@ pub const RESTORE: [&str; 2] = ["DRIGS_RESTORE_CHECKPOINT", "DRIGS_RESTORE_STEP"
 /// Name of a variable in a launch's environment that holds messages for the job, such as those about the restored snapshot, one per
 /// line. The shim prints them, and removes the variable.
 pub(crate) const NOTICES: &str = "DRIGS_CHECKPOINT_NOTICES";
+/// Likewise for the line that says which files the attempt continues from, which is no warning.
+pub(crate) const SOURCE: &str = "DRIGS_CHECKPOINT_SOURCE";
 
 impl Checkpoints {
     pub fn of(assignment: &Assignment) -> Option<Checkpoints> {

@@ -52,6 +52,8 @@ pub struct Child<'a> {
     /// The warning about paths of the submitter's shell. It is not printed, because the output of a job that needs none of these
     /// paths must not change.
     left_out: Option<String>,
+    /// See [`checkpoints::SOURCE`].
+    source: Option<String>,
 }
 
 /// What the part of the setup with the worker's rights leaves to the rest.
@@ -81,6 +83,7 @@ impl<'a> Child<'a> {
             notice_pipe,
             notices: Vec::new(),
             left_out: None,
+            source: None,
         }
     }
 
@@ -119,6 +122,7 @@ impl<'a> Child<'a> {
         let warning = [&self.notices, self.left_out.as_slice()].concat().join("; ");
         let warning = String::from_iter(warning.chars().take(Job::MAX_WARNING_CHARS));
         let _ = self.notice_pipe.write_all(warning.as_bytes());
+        self.notices.extend(self.source.take().filter(|_| resolved.is_ok()));
         if let Some((waiter, resolved)) = waiter.zip(resolved.as_ref().ok()) {
             setup::pull_docker_image(resolved);
             waiter.wait();
@@ -144,6 +148,7 @@ impl<'a> Child<'a> {
         let dir = enter_dir(launch, notices).map_err(|error| (Step::WorkingDir, error))?;
         resolved.env.entry("PWD".to_owned()).or_insert_with(|| dir.to_owned());
         let restored = resolved.env.remove(checkpoints::NOTICES).unwrap_or_default();
+        self.source = resolved.env.remove(checkpoints::SOURCE);
         notices.extend(restored.lines().map(str::to_owned));
         resolved.env.extend(launch.checkpoints.iter().flat_map(|it| it.restore(notices)));
         let (activation, warning) = activate_with_shell(&mut resolved.env);

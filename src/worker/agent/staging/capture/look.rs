@@ -38,16 +38,21 @@ impl Look {
     }
 
     /// Adds `listing`, which is of `dir`.
-    pub fn add(&mut self, prefix: Option<&'static Path>, dir: WorkingDir, listing: Listing) {
-        let place = |path: PathBuf| match prefix {
-            Some(it)
-                if !it.as_os_str().is_empty() || blob::checkpoint_path(&path) != Some(&path) =>
-            {
-                blob::snapshot_path(it, &path)
-            }
-            Some(_) | None => path,
+    pub fn add(&mut self, prefix: Option<&'static Path>, dir: WorkingDir, mut listing: Listing) {
+        let is_renamed = |path: &Path| {
+            prefix.is_some_and(|it| {
+                !it.as_os_str().is_empty() || blob::checkpoint_path(path) != Some(path)
+            })
         };
-        self.listing.append(&mut listing.into_iter().map(|(path, it)| (place(path), it)).collect());
+        for path in Vec::from_iter(listing.keys().filter(|it| is_renamed(it)).cloned()) {
+            let stored = blob::snapshot_path(prefix.unwrap_or(&path), &path);
+            self.listing.extend(listing.remove(&path).map(|it| (stored, it)));
+        }
+        // The rest is the bulk, and is not copied.
+        if !listing.is_empty() {
+            let renamed = std::mem::replace(&mut self.listing, listing);
+            self.listing.extend(renamed);
+        }
         self.dirs.push((prefix, dir));
     }
 

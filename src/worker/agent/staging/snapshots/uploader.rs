@@ -31,7 +31,7 @@ use drigs_core::model::{BlobHash, BlobKind, Ending, Millis};
 
 /// The least pause between two scans. It is also at least [`SCAN_FACTOR`] times the processor time of a scan.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
-const SCAN_FACTOR: u32 = 30;
+const SCAN_FACTOR: u32 = 40;
 /// Maximum pause after a snapshot. The pause grows with the job's run time, which limits the Raft writes of a job that saves often.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// The least pause before a round without a new save, as a multiple of the last round's duration.
