@@ -24,14 +24,15 @@ def verify(directory):
     versions = {}
     for path in directory.rglob("*"):
         name = str(path.relative_to(directory))
-        if path.is_file() and not name.startswith(".drigs-"):
+        # A kill can leave half of a temporary file, as it does by hand.
+        if path.is_file() and not name.startswith(".drigs-") and path.suffix != ".tmp":
             data = path.read_bytes()
             if path.suffix in (".log", ".h5", ".db"):
                 versions[name] = data.count(b"\n")
                 assert data == b"line\n" * versions[name], f"{name} is no prefix"
             else:
                 versions[name] = int(data[:9])
-                assert data == contents(path.name.removesuffix(".tmp"), versions[name], int(data[9:18])), f"{name} is torn"
+                assert data == contents(path.name, versions[name], int(data[9:18])), f"{name} is torn"
     return versions
 
 
