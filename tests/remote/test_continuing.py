@@ -191,6 +191,17 @@ class Resume(ContinuingTest):
         self.assertEqual(self.got(self.resume(job, "--files", ".")), ["4 b"])
         self.assertIn("--project or --files", self.cluster.error("submit", "--resumable", "--", "true"))
 
+    def test_a_retry_runs_its_setup_as_in_a_new_directory(self):
+        self.write({"code": ""})
+        setup = ["--setup", "mkdir data; echo once >>data/made; sleep 0.1"]
+        script = sh("echo run >>log; echo got $(cat log data/made); [ $DRIGS_ATTEMPT = 2 ]")
+        job = self.cluster.submit("--files", ".", "--resumable", "--retry", 1, *on(self.first), *setup, *script)
+        self.assertEqual(self.got(job), ["run run once"])
+        self.assertIn("continuing from the files of attempt", self.logs(job))
+        self.assertIsNone(self.cluster.json("inspect", job)["warning"])
+        self.assertIn("taken over", self.cluster.error("cp", "--attempt", 1, f"{job}:log", "-"))
+        self.assertEqual(self.got(self.resume(job, *on(self.second), *sh("echo got $(cat log data/made)"))), ["run run once"])
+
     def test_another_job_reads_the_newest_files_of_all_nodes(self):
         self.write({"code": ""})
         script = "n=$(($(cat shard-$NODE_RANK 2>/dev/null || echo 0) + 1)); echo $n >shard-$NODE_RANK; rm -f old-$NODE_RANK-*"

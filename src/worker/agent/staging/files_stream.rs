@@ -115,6 +115,11 @@ impl Location {
                 place: Place::Chosen { preferred, path, alias },
             });
         }
+        if !dir.files().exists() {
+            return Err(blob::Error::NotFound(format!(
+                "a later attempt has taken over the files of attempt {id}"
+            )));
+        }
         let names = alias.into_iter().chain([path]).collect();
         let files = WorkingDir { dir: user::open_dir(&dir.files())?, names };
         Ok(Location { dir, account, gang, place: Place::Private(files) })

@@ -366,6 +366,25 @@ fn a_deletion_is_a_change_but_that_of_the_only_checkpoint_waits_for_the_next() {
 }
 
 #[test]
+fn a_small_save_that_was_renamed_and_an_archive_that_stays_open_are_not_cut_short() {
+    let mut job = Job::new();
+    job.save("state.pt", "a long save");
+    job.delay();
+    job.save("state.pt", "short");
+    assert!(job.cut_short(End::Killed));
+    job.times.insert("state.pt".into(), job.now + 1);
+    assert!(!job.cut_short(End::Killed));
+
+    job.delay();
+    job.save("export.zip", &ZIP[..8]);
+    job.open.push("export.zip");
+    assert_eq!(job.delay(), 8);
+    job.save("export.zip", &ZIP[..9]);
+    job.open.clear();
+    assert!(!job.cut_short(End::Failed));
+}
+
+#[test]
 fn only_a_save_that_was_cut_short_keeps_the_last_state_from_being_stored() {
     let ends: [fn(Micros) -> End; 4] =
         [|_| End::Stopped, End::Failed, End::Killed, |_| End::Rebooted];

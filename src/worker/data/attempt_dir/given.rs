@@ -78,7 +78,7 @@ pub struct Found<'a> {
 /// file system is past that time, a write could go unnoticed.
 pub fn record(dir: &Path) -> io::Result<Duration> {
     let mut given = GivenFiles::default();
-    given.add_new(dir, &|_, _| 0);
+    given.add_new(dir, &|_| 0);
     if !given.entries.is_empty() {
         create_private(&dir.join(RECORD))?.write_all(&given.encode())?;
     }
@@ -90,7 +90,7 @@ pub fn record(dir: &Path) -> io::Result<Duration> {
 pub fn record_restored(dir: &Path, foreign: &BTreeSet<PathBuf>) -> io::Result<Duration> {
     let mut given = GivenFiles::read(&AttemptDir::at(dir.to_owned()));
     let given_at = given.given_at;
-    given.add_new(dir, &|path, _| if foreign.contains(path) { 0 } else { RESTORED });
+    given.add_new(dir, &|path| if foreign.contains(path) { 0 } else { RESTORED });
     let restored_at = std::mem::replace(&mut given.given_at, given_at);
     let _ = fs::remove_file(dir.join(RECORD));
     create_private(&dir.join(RECORD))?.write_all(&given.encode()).map(|()| restored_at)
@@ -137,23 +137,30 @@ impl GivenFiles {
         !self.is_stripped && !self.entries.is_empty()
     }
 
-    /// Writes the record of the attempt whose directory is `new`, and which takes over the working directory of `old`.
+    /// Writes the record of the attempt whose directory is `new`, and which takes over the working directory of `old`. Deletes what the
+    /// setup has made there, because that runs again.
     pub fn hand_over(old: &AttemptDir, new: &Path) -> io::Result<()> {
-        let before = GivenFiles::read(old);
-        let mut given = before.clone();
-        given.add_new(old.path(), &|_, it| {
-            if before.source(it) == Source::Given { 0 } else { RESTORED }
+        let (mut given, mut made) = (GivenFiles::read(old), Vec::new());
+        walk(&old.files(), &BTreeSet::new(), &mut |it| {
+            let is_made = |path: &&Path| {
+                given.source(it) == Source::Given
+                    && !given.identities.contains_key(&it.identity(path))
+            };
+            made.extend(it.path.filter(is_made).map(Path::to_owned));
+            Next::Enter
         });
-        given.given_at = before.given_at;
-        create_private(&new.join(RECORD))?.write_all(&given.encode())
+        let top = Dir::open_ambient_dir(old.files(), cap_std::ambient_authority())?;
+        // A directory stays if the job has written below it.
+        made.iter().rev().for_each(|it| _ = top.remove_file(it).or_else(|_| top.remove_dir(it)));
+        let given_at = given.given_at;
+        given.add_new(old.path(), &|_| RESTORED);
+        create_private(&new.join(RECORD))?.write_all(&GivenFiles { given_at, ..given }.encode())
     }
 
     /// Says where something in the working directory comes from.
     pub fn source(&self, found: &Found<'_>) -> Source {
         match found.path {
-            Some(path) => {
-                self.source_of(path, found.identity(path), found.changed_at(), found.kind.is_dir())
-            }
+            Some(path) => self.source_of(path, found.identity(path), found.changed_at()),
             None => Source::Command,
         }
     }
@@ -167,7 +174,7 @@ impl GivenFiles {
             None if it.is_dir() => identity(path, &[]),
             None => file_identity(path, it.inode, it.size, times),
         };
-        self.source_of(path, identity, times[1], it.is_dir())
+        self.source_of(path, identity, times[1])
     }
 
     pub fn is_given(&self, path: &Path, it: &Version) -> bool {
@@ -227,10 +234,10 @@ impl GivenFiles {
         file.write_all(&self.encode()).and_then(|()| file.sync_data())
     }
 
-    fn source_of(&self, path: &Path, identity: u64, changed_at: Duration, is_dir: bool) -> Source {
+    fn source_of(&self, path: &Path, identity: u64, changed_at: Duration) -> Source {
         let is_from_setup = || {
             let is_during = self.given_at < changed_at && changed_at < self.setup_ended_at;
-            is_during && !self.given_at.is_zero() && !is_dir && !self.restored.contains(path)
+            is_during && !self.given_at.is_zero() && !self.restored.contains(path)
         };
         match self.identities.get(&identity) {
             Some(true) => Source::Restored,
@@ -241,14 +248,14 @@ impl GivenFiles {
     }
 
     /// Adds what the record lacks of the working directory of `dir`.
-    fn add_new(&mut self, dir: &Path, flags: &dyn Fn(&Path, &Found<'_>) -> u8) {
+    fn add_new(&mut self, dir: &Path, flags: &dyn Fn(&Path) -> u8) {
         walk(&dir.join(FILES), &BTreeSet::new(), &mut |it| {
             if let Some(path) = it.path
                 && let identity = it.identity(path)
                 && !self.identities.contains_key(&identity)
             {
                 self.given_at = self.given_at.max(it.changed_at());
-                let flags = flags(path, it) | if it.kind.is_dir() { DIRECTORY } else { 0 };
+                let flags = flags(path) | if it.kind.is_dir() { DIRECTORY } else { 0 };
                 self.entries.push(Entry { flags, identity, path: path.to_owned() });
             }
             Next::Enter

@@ -98,6 +98,10 @@ fn is_complete(path: &Path, file: &File, size: u64) -> io::Result<Option<bool>> 
         };
         return Ok(Some(end.windows(ZIP_END_BYTES).rev().enumerate().any(is_end_record)));
     }
+    // A pickle ends with its STOP code. Other formats only begin with a pickle.
+    if matches!(read(file, 0, size.min(2))?[..], [0x80, 4 | 5]) && last(1)? == b"." {
+        return Ok(Some(true));
+    }
     // A rank that has nothing to save writes an empty `.distcp` file.
     let needs_data = is_weights(path) && path.extension().is_some_and(|it| it != "distcp");
     Ok((size == 0 && needs_data).then_some(false))

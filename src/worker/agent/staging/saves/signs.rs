@@ -78,16 +78,10 @@ impl Watch {
             spread.zip(self.least_spread).is_some_and(|(it, least)| it > 2 * least + SECOND / 20);
         let (signs, now) = (Signs { watch: self, look, is_first_node }, self.seen_at);
         let sign = oldest.filter(|_| is_apart).map(Slot::path).or_else(|| signs.while_running(now));
-        let open = self.fresh().find(|it| {
-            let limit = if it.is_growing {
-                LARGE_WAIT
-            } else if it.is_restless() {
-                2 * QUIET + SECOND
-            } else {
-                signs.wait()
-            };
-            it.open_since.is_some_and(|since| now < since + limit)
-        });
+        let limit = |it: &Slot| if it.is_growing { LARGE_WAIT } else { signs.wait() };
+        let open = self
+            .fresh()
+            .find(|it| !it.stays_open && it.open_since.is_some_and(|at| now < at + limit(it)));
         let since = sign.map(|_| self.waits_since.unwrap_or(now));
         let sign = sign.filter(|_| since.is_some_and(|it| now < it + signs.wait()));
         let found =
@@ -109,9 +103,8 @@ impl<'a> Signs<'a> {
             End::Rebooted => self.look.listing.values().map(|it| from_nanos(it.changed)).max(),
         };
         let is_cut = |it: &&Slot| {
-            let is_recent = end == End::Rebooted
-                || it.was_open
-                || at.is_some_and(|at| at < it.written_at + QUIET);
+            let is_recent = it.was_open || at.is_some_and(|at| at < it.written_at + QUIET);
+            let is_recent = end == End::Rebooted || (is_recent && !it.is_sealed);
             let is_suspect = match end {
                 End::Succeeded | End::Stopped => false,
                 // The exit code may be that of a wrapper whose program was killed during a long write.
@@ -144,7 +137,7 @@ impl<'a> Signs<'a> {
     fn while_running(&self, now: Micros) -> Option<&'a Path> {
         let is_unfinished = |it: &&Slot| {
             (!it.is_restless() && now < it.written_at + QUIET)
-                || self.is_unfinished(it, it.was_open && has_shrunk(it))
+                || self.is_unfinished(it, it.was_open && !it.is_sealed && has_shrunk(it))
                 || self.awaits_pointer(it.path()).unwrap_or(false)
         };
         let slot = self.watch.fresh().find(is_unfinished).or_else(|| self.deleted(now));
@@ -184,6 +177,9 @@ impl<'a> Signs<'a> {
 
     /// Checks a file by the rules of its format. If those cannot tell, `is_suspect` decides.
     fn is_unfinished(&self, slot: &Slot, is_suspect: bool) -> bool {
+        if slot.stays_open {
+            return false;
+        }
         let open = |it: &Path| self.look.open(it);
         // A job may export its model again after a complete save.
         let is_export = |end: &PathBuf| {

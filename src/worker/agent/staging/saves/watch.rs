@@ -16,6 +16,8 @@ use drigs_core::model::Sort as _;
 
 /// Writes with a shorter pause between them belong to one save.
 pub const QUIET: Micros = 2 * SECOND;
+/// A file that stays open for this long, and is no checkpoint by its name or growth, is no part of a save.
+const OPEN_WAIT: Micros = 5 * SECOND;
 /// Only this many files are followed.
 const MAX_SLOTS: usize = 256;
 /// A file that has changed in this many scans in a row *changes all the time*.
@@ -66,6 +68,10 @@ pub struct Slot {
     pub is_growing: bool,
     /// Whether a checkpoint was saved while it stayed open.
     is_overtaken: bool,
+    /// Whether it was renamed, or got its attributes, after its last write.
+    pub is_sealed: bool,
+    /// Whether it has stayed open for so long that it is no save.
+    pub stays_open: bool,
     /// Whether a look has found the last write in progress.
     pub was_open: bool,
     pub deleted_at: Option<Micros>,
@@ -127,7 +133,11 @@ impl Watch {
             };
             let is_open = look.access(file).is_some();
             slot.open_since = is_open.then(|| slot.open_since.unwrap_or(now));
-            slot.was_open |= is_open;
+            (slot.was_open, slot.is_sealed) =
+                (slot.was_open || is_open, !is_open && file.changed > file.modified);
+            if let Some(since) = slot.open_since {
+                slot.stays_open = slot.is_restless() && since + OPEN_WAIT <= now;
+            }
             if is_scan {
                 slot.streak =
                     (if slot.count > slot.streak.1 { slot.streak.0 + 1 } else { 0 }, slot.count);
@@ -177,6 +187,7 @@ impl Watch {
             }
             (slot.earlier_at, slot.earlier_size, slot.count) =
                 (slot.written_at, slot.size, slot.count + 1);
+            slot.stays_open = false;
             (slot.is_rewritten, slot.open_since, slot.was_open) =
                 (is_same_name && slot.written_at > 0, None, false);
         }

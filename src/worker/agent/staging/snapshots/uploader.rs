@@ -416,7 +416,7 @@ impl Uploader {
     async fn store_last(&mut self, end: End, outcome: &mut Ending) -> blob::Result<()> {
         let ((status, mut seen, cut), node) = (self.judge(end).await?, self.node.clone());
         let unfinished = |what: String| {
-            node.notice(&format!("checkpoint sync did not store the last changes, because {what}"))
+            node.notice(&format!("the last changes are not in the snapshot, because {what}"))
         };
         if let Some(path) = &cut {
             unfinished(format!(
