@@ -102,7 +102,7 @@ def snapshot_times(cluster: Cluster, parts: int, mib: int) -> Callable[[], float
     directory = Path(f"/proc/{worker.holder.pid}/root" + cluster.drigs("logs", job).stdout.split()[0])
 
     def uploaded() -> int:
-        return str(worker.log.read_text()).count("checkpoint uploaded")
+        return str(worker.log.read_text()).count("snapshot stored")
 
     def save(count: int) -> float:
         # A closed file in the checkpoint directory would be uploaded while the others are written.

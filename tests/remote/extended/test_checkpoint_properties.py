@@ -1,7 +1,7 @@
 """The promises of checkpoint sync, with generated writers, link speeds and kills. DRIGS_TEST_SEED selects them.
 
-Every restored file but a temporary one is a version that the job wrote whole, or a prefix of an open one, and all are of one instant. A finished save is stored
-within BOUND. A success stores everything.
+Every restored file but a temporary one is a version that the job wrote whole, or a prefix of an open one, and all are of one instant.
+A finished save is stored within BOUND. A success stores everything.
 """
 
 import json
