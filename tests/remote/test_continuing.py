@@ -198,7 +198,7 @@ class Resume(ContinuingTest):
         job = self.cluster.submit("--files", ".", "--resumable", "--retry", 1, *on(self.first), *setup, *script)
         self.assertEqual(self.got(job), ["run run once"])
         self.assertIn("continuing from the files of attempt", self.logs(job))
-        self.assertIsNone(self.cluster.json("inspect", job)["warning"])
+        self.assertFalse(self.cluster.json("inspect", job).get("warnings"))
         self.assertIn("taken over", self.cluster.error("cp", "--attempt", 1, f"{job}:log", "-"))
         self.assertEqual(self.got(self.resume(job, *on(self.second), *sh("echo got $(cat log data/made)"))), ["run run once"])
 
