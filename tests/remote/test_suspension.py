@@ -3,7 +3,7 @@
 import signal
 from pathlib import Path
 
-from drigs_testing import wait_for
+from drigs_testing import TIMEOUT, wait_for
 from project_helpers import ProjectTest, on, sh
 
 # Changes all of a memory map, which must therefore be copied during a suspension.
@@ -96,7 +96,8 @@ class Suspension(ProjectTest):
                 logs.add(self.cluster.drigs("cp", "--checkpoint", f"{job}:rounds.log", "-", check=False).stdout)
             return all(len(logs - {""}) >= SNAPSHOTS for logs in stored.values())
 
-        wait_for("several snapshots", has_enough_snapshots)
+        # Each suspension delays the next by 100 times its length, which grows with the load.
+        wait_for("several snapshots", has_enough_snapshots, 4 * TIMEOUT)
         for name, job in jobs.items():
             with self.subTest(name):
                 (self.workers[name].dir / "scratch/end").touch()

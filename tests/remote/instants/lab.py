@@ -30,6 +30,8 @@ HISTORIES_PER_LAB, MACHINES = 50, 3
 DOOMED = "doomed=yes"
 # The seconds for which a job is watched for more snapshots. Suspensions are rationed, so none has to come.
 WATCH = 6
+# The seconds to wait for a snapshot that must come. A suspension of 2 s on a busy machine delays the next by 200 s.
+RATIONED = 4 * TIMEOUT
 # If all histories started or ended at once, a busy machine would answer the commands too late.
 COMMANDS = threading.Semaphore(4)
 
@@ -98,7 +100,7 @@ class Run(contextlib.ExitStack):
             self.job = self.cluster.submit(*flags, "--", "python3", "-S", "program.py", self.seed, self.pause)
             self.start()
         self.maybe_requeue()
-        wait_for("a snapshot with a counter", lambda: self.check_snapshot() or self.stored, interval=2)
+        wait_for("a snapshot with a counter", lambda: self.check_snapshot() or self.stored, RATIONED, interval=2)
         self.watch()
 
     def after_the_loss(self):

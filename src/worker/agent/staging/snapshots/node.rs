@@ -28,6 +28,8 @@ use drigs_core::model::{BlobHash, Bytes};
 
 /// Suspensions take at most one part in this many of a job's time.
 const SUSPENSION_FACTOR: u32 = 100;
+/// An attempt's first snapshot may take this many suspensions at once, because a round can fail.
+const FIRST_TRIES: u32 = 5;
 const MAX_NAMES: usize = 20;
 
 pub struct Node {
@@ -54,8 +56,8 @@ pub struct Memory {
     pub was_disturbed: bool,
     /// See [`Gang::obsolete`].
     pub obsolete: BTreeSet<(PathId, Micros)>,
-    /// The total length of the suspensions after the first, and the length of the last.
-    suspended: Option<(Duration, Duration)>,
+    /// The number of suspensions, the total length of those after the first, and the length of the last.
+    suspended: (u32, Duration, Duration),
     /// The messages that the job's output has.
     reported: BTreeSet<String>,
 }
@@ -112,6 +114,7 @@ impl Node {
         is_whole: bool,
     ) -> Status {
         let (watch, memory) = (&record.watch, self.memory.lock());
+        let (count, sum, last) = memory.suspended;
         let describe = |path: &Path| {
             (observed.writes(path), look.listing.get(path).map_or(0, |it| it.modified))
         };
@@ -123,9 +126,8 @@ impl Node {
             has_save: watch.fresh().any(|it| it.is_weights() || !it.is_restless()),
             is_busy: memory.was_disturbed || look.has_hidden_writes(),
             needs_suspension: look.has_hidden_writes(),
-            may_suspend: memory
-                .suspended
-                .is_none_or(|(sum, last)| (sum + last) * SUSPENSION_FACTOR <= self.began.elapsed()),
+            may_suspend: (!record.has_stored && count < FIRST_TRIES)
+                || (sum + last) * SUSPENSION_FACTOR <= self.began.elapsed(),
             has_succeeded: false,
             shapes: if self.link.is_some() { watch.shapes(&describe) } else { Default::default() },
         }
@@ -255,7 +257,11 @@ impl Pause {
 
 impl Drop for Pause {
     fn drop(&mut self) {
-        let (took, suspended) = (self.began.elapsed(), &mut self.node.memory.lock().suspended);
-        *suspended = Some((suspended.map_or(Duration::ZERO, |it| it.0 + took), took));
+        let (count, sum, last) = &mut self.node.memory.lock().suspended;
+        *last = self.began.elapsed();
+        if *count > 0 {
+            *sum += *last;
+        }
+        *count += 1;
     }
 }
