@@ -55,10 +55,13 @@ class Listing(QueryTest):
 
     def test_estimated_starts_count_the_jobs_ahead(self):
         whole = ("-N2", "--exclusive", "--time=5:00:00")
-        first = self.running(*whole)
+        first, ready = self.running(*whole), datetime.now()
         array = self.cluster.sbatch(*whole, "--array=0-1", script="true")
         last, held = self.cluster.sbatch(*whole, script="true"), self.held()
-        began = datetime.fromisoformat(self.lines("squeue", "-h", "-j", first, "-o", "%S")[0])
+        started = datetime.fromisoformat(self.lines("squeue", "-h", "-j", first, "-o", "%S")[0])
+        # The time limit counts from the common start of both nodes, which can be in a later second.
+        began = datetime.fromisoformat(self.lines("squeue", "--start", "-h", "-j", last, "-o", "%S")[0]) - timedelta(hours=15)
+        self.assertTrue(started <= began <= ready, (started, began, ready))
         starts = [(began + timedelta(hours=hours)).isoformat() for hours in (5, 10, 15)]
         expected = [f"{held} N/A", f"{array}_0 {starts[0]}", f"{array}_1 {starts[1]}", f"{last} {starts[2]}"]
         self.assertCountEqual(self.lines("squeue", "--start", "-hr", "-o", "%i %S"), expected)
