@@ -268,8 +268,11 @@ impl JobClass {
 
     /// Whether one node of the job would fit on `worker` if the worker were idle and all its GPUs healthy.
     pub fn could_run_on(&self, worker: &Worker) -> bool {
-        self.admits(worker)
-            && self.request.cpus <= worker.cpus
+        self.admits(worker) && self.is_large_enough(worker)
+    }
+
+    pub fn is_large_enough(&self, worker: &Worker) -> bool {
+        self.request.cpus <= worker.cpus
             && self.request.memory_on(worker) <= worker.memory
             && self.matching_gpus(worker).count() >= self.request.gpus.count as usize
     }

@@ -129,6 +129,10 @@ fn shortage(state: &State, class: &JobClass) -> String {
     if admitted.is_empty() {
         return unmet_constraint(&all, class);
     }
+    let is_outdated = |it: &Worker| !class.admits(it) && class.admits_if_upgraded(it);
+    if let Some(worker) = all.iter().find(|it| is_outdated(it) && class.is_large_enough(it)) {
+        return unmet_constraint(&[*worker], class);
+    }
     let request = &class.request;
     let max_cpus = admitted.iter().map(|it| it.cpus).max().unwrap_or_default();
     let max_memory = admitted.iter().map(|it| it.memory).max().unwrap_or_default();
