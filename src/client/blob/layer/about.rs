@@ -25,7 +25,7 @@ pub struct About {
     pub omissions: Vec<String>,
     /// What the nodes of a gang need to combine their layers.
     pub gang: serde_json::Value,
-    /// The contents of the file `latest`, which an [old snapshot](super::v1) has only in its manifest.
+    /// The contents of the file `latest`, which an old snapshot has only in its manifest.
     #[serde(skip)]
     pub latest: Option<String>,
     /// Whether it is an old snapshot that one node took without regard to the others.
