@@ -1,6 +1,7 @@
 //! A size-bounded disk cache of transferred chunks (content-addressed pieces of job files). They are stored as `cache/OWNER/CHUNK`;
 //! both names are hashes. Each user has a separate directory, so that a job cannot read another user's chunk by knowing its hash.
-//! After a cache error, the chunk is simply downloaded. The same directories hold whole [large files](super::large_files).
+//! After a cache error, the chunk is simply downloaded. The same directories hold whole
+//! [large files](super::restore::large_files).
 
 use std::{
     fs::File,
