@@ -153,11 +153,10 @@ fn fork(proof: &SingleThreaded, cgroups: &[CgroupHandle]) -> (io::Result<Fork>, 
 impl Main {
     fn new(pid: Pid, error_pipe: PipeReader) -> io::Result<Main> {
         let pid = pid.as_raw_nonzero().get();
-        // A private `/proc` hides the children of the SSH server from it until they execute a program.
-        let unknown = Process { pid, start: 0 };
-        let is_hidden = || unknown.proc_dir().try_exists().is_ok_and(|exists| !exists);
-        let process = Process::with_pid(pid).or_else(|| is_hidden().then_some(unknown));
-        let process = process.ok_or_else(|| io::Error::other("cannot read /proc"))?;
+        // A private `/proc` hides the children of the SSH server from it until they execute a program. A second look at the child
+        // would race with that, so this process's own entry shows whether `/proc` can be read.
+        let hidden = || Process::current().map(|_| Process { pid, start: 0 });
+        let process = Process::with_pid(pid).map_or_else(hidden, Ok)?;
         Ok(Main { process, error_pipe, notice_pipe: None, is_in_setup: false })
     }
 
