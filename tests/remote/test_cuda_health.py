@@ -216,8 +216,9 @@ class Administration(DriverTest):
         cluster.drigs("run", *on(driver.worker), "-G", 2, "--min-cuda", 13, *TRAIN)
 
     def test_a_worker_that_fails_an_array_is_avoided_and_listed(self):
-        bad, _ = self.machine([card(gib=16)]), self.machine([card()])
-        script = f'[ "$DRIGS_WORKER_ID" != {bad.worker.name} ] && sleep 4'
+        bad, _ = self.machine([card(gib=16)]), self.machine([card(), card()])
+        # One task never ends, so that the array runs elsewhere at every failure, also between two of the short tasks.
+        script = f'[ "$DRIGS_WORKER_ID" != {bad.worker.name} ] && if mkdir /var/tmp/first; then sleep 600; else sleep 4; fi'
         job = self.cluster.submit("-l", f"test={self.id()[-40:]}", "-G", 1, "-a", "0-99", "--", "sh", "-c", script)
         self.wait_for_problem(bad, f"job {job} avoids it")
         self.use(bad, 1)
