@@ -3,13 +3,14 @@
 use std::{path::Path, sync::Arc};
 
 use super::keeper::{Keeper, Obstacle, last_attempt};
+use super::sources;
 use crate::history::runs::Run;
 use drigs_client::api::{
     blob::ChunkStore,
     output_files::{Uploaded, WorkerRequest},
 };
 use drigs_client::blob::{self, Layer, Tree};
-use drigs_core::model::{BlobKey, BlobKind, TaskId, UserName};
+use drigs_core::model::{BlobKey, BlobKind, Input, Job, TaskId, UserName};
 
 /// What the artifacts of a task lack.
 #[derive(Default)]
@@ -48,6 +49,23 @@ pub async fn add(
         omissions.notes.extend(notes);
     }
     Ok(omissions)
+}
+
+/// Whether the artifacts of `source` have all that `input` selects. They list a directory only if it was stored whole.
+pub async fn suffice(keeper: &Keeper, input: &Input, source: &Job) -> Result<bool, Obstacle> {
+    let path = blob::relative_path(Path::new(input.path.as_deref().unwrap_or_default()))?;
+    for task in sources::tasks(input.job, source, input.task)? {
+        let mut is_found = false;
+        for run in last_attempt(&keeper.runs(task).await?) {
+            let key = BlobKey::new(BlobKind::Artifacts, run.attempt, run.node);
+            let Some(stored) = keeper.stored(key) else { continue };
+            is_found |= Layer::listed(keeper.open(&stored).await?).await?.items.contains_key(&path);
+        }
+        if !is_found {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 async fn add_node(

@@ -10,6 +10,7 @@ use std::{
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
+    artifacts,
     keeper::{self, Keeper, Obstacle, last_attempt},
     listing, sources,
 };
@@ -125,10 +126,14 @@ async fn provide(
         match sources::store(keeper, input.job, &source, input.task, &paths).await {
             Ok(()) => _ = outputs.insert(input.job),
             Err(Obstacle::Gone(cause)) if has_artifacts => {
-                warning = Some(format!(
-                    "the job gets only the artifacts of job {}, because {cause}",
-                    input.job
-                ));
+                for other in remote.inputs.iter().filter(|it| it.job == input.job) {
+                    if !artifacts::suffice(keeper, other, &source).await? {
+                        return Err(Obstacle::Gone(format!(
+                            "{cause}; to read an artifact that was added later, name it, as in --input {}:PATH",
+                            input.job
+                        )));
+                    }
+                }
                 artifacts.insert(input.job);
             }
             // It ran in a directory that DRIGS did not make, so it never had output files.
@@ -333,16 +338,7 @@ impl Resumption<'_> {
         let number = number.or(runs.last().map(|it| it.attempt.number));
         let mut found = Inheritance::default();
         for run in runs.iter().filter(|it| Some(it.attempt.number) == number) {
-            let artifacts = BlobKey::new(BlobKind::Artifacts, run.attempt, run.node);
-            let key = match self.keeper.store(run, &self.job.user, &[]).await {
-                Err(Obstacle::Gone(cause)) if self.keeper.stored(artifacts).is_some() => {
-                    found.warning =
-                        Some(format!("the job gets only the artifacts of {task}, because {cause}"));
-                    artifacts
-                }
-                stored => stored?,
-            };
-            found.trees.push((key, run.node));
+            found.trees.push((self.keeper.store(run, &self.job.user, &[]).await?, run.node));
         }
         if found.trees.is_empty() {
             found.warning = Some(format!(
