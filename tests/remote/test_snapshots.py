@@ -57,7 +57,7 @@ def listing(top, has_times=True):
     for path in Path(top).rglob("*"):
         name, status = str(path.relative_to(top)), path.lstat()
         if path.is_symlink():
-            found[name] = os.readlink(path)
+            found[name] = os.readlink(path), has_times and status.st_mtime_ns
         elif name != "job.py" and not name.startswith(".drigs-"):
             data = path.read_bytes() if path.is_file() else b""
             contents = data if len(data) < 40 else hashlib.sha256(data).hexdigest()

@@ -11,7 +11,7 @@ use std::{
 use cap_std::fs::{
     Dir, DirBuilder, DirBuilderExt as _, MetadataExt as _, OpenOptions, OpenOptionsExt as _,
 };
-use rustix::fs::OFlags;
+use rustix::fs::{AtFlags, OFlags, Timespec, Timestamps, utimensat};
 use uuid::Uuid;
 
 use super::entry::{Attributes, Entry, Kind, Limits, Sink, Validator, copy_contents};
@@ -40,6 +40,7 @@ pub struct Extractor {
 
 /// The unit in which files have holes.
 const BLOCK: usize = 4096;
+const NANOS: i64 = 1_000_000_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Pass {
@@ -194,7 +195,16 @@ impl Sink for Extractor {
             }
             Kind::Symlink { target } => {
                 let (dir, name) = self.prepare(entry)?;
-                dir.symlink_contents(target, name).map_err(failed)
+                dir.symlink_contents(target, name).map_err(failed)?;
+                if let Some(it) = entry.attributes {
+                    let (tv_sec, nanos) =
+                        (it.modified.div_euclid(NANOS), it.modified.rem_euclid(NANOS));
+                    let at = Timespec { tv_sec, tv_nsec: nanos as _ };
+                    let times = Timestamps { last_access: at, last_modification: at };
+                    // Some file systems have no times for links.
+                    let _ = utimensat(dir, name, &times, AtFlags::SYMLINK_NOFOLLOW);
+                }
+                Ok(())
             }
             Kind::File { size, .. } => self.add_with(entry, |file| {
                 let (has_holes, mut offset) = (entry.attributes.is_some_and(|it| it.holes > 0), 0);

@@ -6,12 +6,13 @@ use std::{
     io,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
+    time::SystemTime,
 };
 
 use cap_std::{ambient_authority, fs::Dir};
 use rustix::fs::{Mode, OFlags};
 
-use super::entry::{Attributes, Entry, Kind, Limits, Sink, Validator, relative_path};
+use super::entry::{Attributes, Entry, Kind, Limits, Sink, Validator, relative_path, unix_nanos};
 use super::error::{Error, Result};
 use super::links::{Requested, Root, skipped_link};
 
@@ -55,7 +56,7 @@ pub struct Walker<'a> {
 enum Opened {
     Directory(File, Metadata),
     File(File, Metadata),
-    Symlink(PathBuf),
+    Symlink(PathBuf, SystemTime),
     Special,
 }
 
@@ -175,7 +176,11 @@ impl<'a> Walker<'a> {
                 self.add(&entry(kind, &before), &mut file)?;
                 self.check_unchanged(&file, &before, path)?;
             }
-            Ok(Opened::Symlink(target)) => self.add_link(path, &target)?,
+            Ok(Opened::Symlink(target, at)) => {
+                let own =
+                    Attributes { modified: unix_nanos(at), mode: 0o777, ..Attributes::default() };
+                self.add_link(path, &target, is_job.then_some(own))?
+            }
             Ok(Opened::Special) => {
                 let message =
                     format!("skipped `{}`: it is a FIFO, socket or device", path.display());
@@ -196,8 +201,13 @@ impl<'a> Walker<'a> {
         self.sink.add(entry, contents)
     }
 
-    fn add_link(&mut self, path: &Path, target: &Path) -> Result<()> {
-        let link = |target| Entry::new(path, Kind::Symlink { target });
+    fn add_link(
+        &mut self,
+        path: &Path,
+        target: &Path,
+        attributes: Option<Attributes>,
+    ) -> Result<()> {
+        let link = |target| Entry { attributes, ..Entry::new(path, Kind::Symlink { target }) };
         let unchanged = link(target.to_owned());
         match (unchanged.link_destination(), &self.origin) {
             (Ok(_), _) => self.add(&unchanged, &mut io::empty())?,
@@ -259,9 +269,13 @@ pub(super) fn open_child(parent: &Dir, name: &Path, flags: OFlags) -> io::Result
 }
 
 fn open(parent: &Dir, name: &Path) -> io::Result<Opened> {
-    let kind = parent.symlink_metadata(name)?.file_type();
+    let metadata = parent.symlink_metadata(name)?;
+    let kind = metadata.file_type();
     if kind.is_symlink() {
-        return parent.read_link_contents(name).map(Opened::Symlink);
+        return Ok(Opened::Symlink(
+            parent.read_link_contents(name)?,
+            metadata.modified()?.into_std(),
+        ));
     }
     if !kind.is_dir() && !kind.is_file() {
         return Ok(Opened::Special);

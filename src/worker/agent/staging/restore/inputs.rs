@@ -11,7 +11,7 @@ use super::write::{Target, restore};
 use crate::agent::staging::{draft::Draft, failure::explain_denial, plan::Plan, user};
 use crate::data::checkpoint_dir::listing::open;
 use drigs_client::api::blob::ChunkStore;
-use drigs_client::blob::{self, Content, Layer, Tree};
+use drigs_client::blob::{self, Content, Item, Layer, Tree};
 use drigs_core::model::InputTree;
 
 /// Groups the layers of one task's nodes.
@@ -51,11 +51,16 @@ pub async fn fetch(
 pub async fn read(nodes: &[InputTree], store: &Arc<dyn ChunkStore>) -> blob::Result<Layer> {
     let (mut layers, mut missing) = (Vec::new(), None);
     for InputTree { tree, path, .. } in nodes {
-        let (tree, _) = Tree::open(store, tree.root).await?.describe().await?;
+        let (tree, description) = Tree::open(store, tree.root).await?.describe().await?;
         match tree.select(Path::new(path.as_deref().unwrap_or_default())).await {
             Err(error @ blob::Error::NotFound(_)) => missing = Some(error),
             selected => {
                 let (part, mut layer) = (selected?.path, Layer::listed(tree).await?);
+                // The listing lacks the links that lead outside.
+                for (path, target, attributes) in description.links {
+                    let content = Content::Symlink(target.into());
+                    layer.items.entry(path.into()).or_insert(Item { content, attributes });
+                }
                 layer.items.retain(|path, _| path.starts_with(&part));
                 layers.push(layer);
             }
