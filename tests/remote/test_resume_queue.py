@@ -73,9 +73,51 @@ class Ahead(QueueTest):
                 self.assertEqual(self.got(reader), ["in/model in/plot"])
                 self.assertEqual(self.got(self.cluster.json("rerun", reader)["job_id"]), ["in/model in/plot"])
 
+    def test_artifacts_do_not_stand_in_for_output_files_that_are_gone(self):
+        worker = self.add_worker(has_tools=False)
+        job = self.submit("mkdir out plots; echo 1 | tee model out/a out/b >plots/loss", *on(worker))
+        self.finish(job)
+        self.cluster.drigs("update", job, "--artifacts", "out/a", "--artifacts", "plots")
+        worker.destroy()
+        with self.as_admin():
+            wait_for("the deletion", lambda: not self.cluster.drigs("worker", "delete", "-y", worker.name, check=False).returncode)
+        for path in "", ":out":
+            self.assertIn(f"--input {job}:PATH", self.finish(self.submit("true", "--input", f"{job}{path}"), "FAILED").ended.message)
+        self.assertEqual(self.got(self.submit("echo got $(find in -type f)", "--input", f"{job}:plots=in")), ["in/plots/loss"])
+        self.assertIn("its output files are gone", self.cluster.error("rerun", job, "--resume", *on(self.workers[0])))
+
+    def test_an_input_keeps_a_link_that_leads_outside(self):
+        job = self.submit("ln -s /etc/passwd data")
+        self.assertEqual(self.got(self.submit("echo got $(readlink in/data)", "--input", f"{job}=in")), ["/etc/passwd"])
+
     def test_an_upload_that_is_too_deep_is_refused(self):
         self.write({"d/" * 200 + "file": ""})
         self.assertIn("128 directory levels", self.cluster.error("submit", "--files", ".", "--", "true"))
+
+
+class Nodes(QueueTest):
+    """Each job of a chain on two nodes runs one script for each rank."""
+
+    def chain(self, flags, *steps):
+        def by_rank(first, second):
+            return f'if [ "$NODE_RANK" = 0 ]; then {first}; else {second}; fi'
+
+        self.write({"out/uploaded": ""})
+        job = self.submit(by_rank(*steps[0]), "--nodes", 2, *flags)
+        for step in steps[1:]:
+            self.finish(job)
+            job = self.resume(job, "--resumable", *sh(by_rank(*step)))
+        return self.got(job)
+
+    def test_files_in_an_uploaded_directory_do_not_return(self):
+        show = "echo got $(ls out) $(cat out/shard)"
+        steps = ("echo 1 >out/old", "echo 1 >out/shard"), ("rm out/old", "echo 2 >out/shard"), (show, show)
+        self.assertEqual(self.chain(["--resumable"], *steps), ["shard uploaded 2"] * 2)
+
+    def test_the_first_snapshot_has_the_output_files_that_the_job_resumed(self):
+        show = "echo got $(cat a out/b c)"
+        steps = ("echo 1 >a", "echo 2 >out/b"), ("echo 3 >c", "true"), (show, show)
+        self.assertEqual(self.chain([], *steps), ["1 2 3"] * 2)
 
 
 class Updates(QueueTest):

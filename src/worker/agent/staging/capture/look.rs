@@ -83,6 +83,17 @@ impl Look {
 /// Lists the output files of a working directory, and its deleted `given` ones.
 pub fn list_output(top: &WorkingDir, given: &GivenFiles) -> blob::Result<Listing> {
     let mut listing = list(&top.dir, &[PathBuf::new()])?;
+    keep_output(&mut listing, given, |_| ());
+    Ok(listing)
+}
+
+/// Reduces the `listing` of a whole working directory to that of [`list_output`]. Before, `edit` may take out paths that do not count
+/// as deleted.
+pub fn keep_output<T>(
+    listing: &mut Listing,
+    given: &GivenFiles,
+    edit: impl FnOnce(&mut Listing) -> T,
+) -> T {
     let deleted = given.deleted_by(&|it| listing.get(it).map(Version::is_dir));
     let deleted =
         Vec::from_iter(deleted.into_iter().filter(|it| !listing.contains_key(it)).map(|path| {
@@ -90,9 +101,10 @@ pub fn list_output(top: &WorkingDir, given: &GivenFiles) -> blob::Result<Listing
                 path.ancestors().find_map(|it| listing.get(it)).map_or(0, |it| it.changed);
             (path, Version::deletion(changed))
         }));
+    let edited = edit(listing);
     listing.retain(|path, it| !path.as_os_str().is_empty() && !given.is_given(path, it));
     listing.extend(deleted);
-    Ok(listing)
+    edited
 }
 
 /// Lists everything that the `patterns` of `--artifacts` name.

@@ -8,7 +8,7 @@ use crate::agent::staging::gang::changes::{Micros, SECOND, from_nanos};
 use crate::data::checkpoint_dir::entry::{LATEST, entry_of, read_pointer};
 use crate::data::checkpoint_dir::formats::{self, Integrity};
 use crate::data::checkpoint_dir::listing::below;
-use crate::data::checkpoint_dir::names::{is_log, is_weights, series, step};
+use crate::data::checkpoint_dir::names::{has_extension, is_weights, series, step};
 use crate::data::symptom::{self, Symptom};
 use drigs_core::model::{EndReason, Ending};
 
@@ -225,7 +225,9 @@ impl<'a> Signs<'a> {
         };
         recent
             .map(|(path, it)| (path.as_path(), it))
-            .find(|(path, it)| (it.size == 0 && !is_log(path)) || is_truncated(path))
+            .find(|(path, it)| {
+                (it.size == 0 && !has_extension(path, &["log", "err"])) || is_truncated(path)
+            })
             .map(|it| it.0)
     }
 }

@@ -17,7 +17,7 @@ use crate::agent::staging::capture::{copies::Capture, look::Look};
 use crate::agent::staging::gang::combine::{Gang, Part, combine, has_renamings};
 use crate::agent::staging::saves::level::{self, Level, Status};
 use crate::agent::staging::user;
-use drigs_client::api::blob::{NodeRoot, Peer};
+use drigs_client::api::blob::NodeRoot;
 use drigs_client::blob::{self, Tree, writers::Access};
 use drigs_core::model::{BlobHash, BlobKind};
 
@@ -31,6 +31,8 @@ pub struct Fixed {
     described: (Status, Option<String>),
     /// Set if a file that the job changes had no room for a copy.
     pause: Option<Pause>,
+    /// The last layer of each node that had ended before the instant.
+    ended: Vec<Option<BlobHash>>,
 }
 
 /// The error of a round that another node has given up, or whose job is ending.
@@ -51,6 +53,9 @@ impl Node {
         };
         let (mut capture, omission) = self.look(false, copy).await?;
         self.wait_for_all(round, Step::Copied).await?;
+        let ended = Vec::from_iter(self.link.iter().flat_map(|it| {
+            Vec::from_iter(it.view.borrow().board.peers.iter().map(|it| it.checkpoint_part))
+        }));
         let copy = move |_: &Node, seen: Seen, pause| {
             capture.update(&seen.look, true).map(|()| (capture, seen, pause))
         };
@@ -85,14 +90,14 @@ impl Node {
                 return Err(blob::Error::Changed(path.display().to_string()));
             }
             let described = (node.status(&record, &seen, true), omission);
-            Ok(Fixed { capture, seen: Arc::new(seen), described, pause: held })
+            Ok(Fixed { capture, seen: Arc::new(seen), described, pause: held, ended })
         };
         user::run(account.as_ref(), check).await
     }
 
     /// Takes the last step, and returns the round's outcome.
     pub async fn send(self: Arc<Self>, round: Round, fixed: Fixed) -> blob::Result<Outcome> {
-        let Fixed { capture, seen, described, pause } = fixed;
+        let Fixed { capture, seen, described, pause, ended } = fixed;
         let upload = Box::pin(self.upload(capture, seen, described, pause));
         let Some(link) = &self.link else {
             self.client.commit(BlobKind::Checkpoint, upload.await?, false).await?;
@@ -109,14 +114,18 @@ impl Node {
             let mut views = link.view.clone();
             loop {
                 let view = views.borrow_and_update().clone();
-                let root = |(peer, (note, _)): (&Peer, &(Note, _))| match note.step {
+                let root = |(ended, (note, _)): (&Option<BlobHash>, &(Note, _))| match note.step {
                     (id, Step::Sent(root)) if id == round.id => Some(root),
-                    _ => peer.checkpoint_part,
+                    _ => *ended,
                 };
-                if let Some(roots) =
-                    view.board.peers.iter().zip(&view.notes).map(root).collect::<Option<Vec<_>>>()
-                {
+                let roots = Vec::from_iter(ended.iter().zip(&view.notes).map(root));
+                if let Some(roots) = roots.iter().copied().collect::<Option<Vec<_>>>() {
                     return Box::pin(self.commit(&view, &roots, false)).await.map(|it| it.0);
+                }
+                // The last files of a node that has ended since the instant are from a later one.
+                let mut peers = view.board.peers.iter().zip(roots);
+                if peers.any(|(it, root)| it.checkpoint_part.is_some() && root.is_none()) {
+                    return Err(given_up());
                 }
                 has_all_reached(&view, round, Step::Fixed)?;
                 views.changed().await.map_err(|_| given_up())?;

@@ -8,13 +8,13 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::location::Setup;
-use crate::agent::staging::capture::look::{Look, list_artifacts, list_output};
+use crate::agent::staging::capture::look::{Look, keep_output, list_artifacts};
 use crate::agent::staging::gang::changes::micros;
 use crate::agent::staging::gang::observer::{Observed, Observer};
 use crate::agent::staging::user::{WorkingDir, io_error};
 use crate::agent::staging::{plan::Plan, saves::watch::Watch};
 use crate::data::attempt_dir::{AttemptDir, given::GivenFiles};
-use crate::data::checkpoint_dir::listing::list;
+use crate::data::checkpoint_dir::listing::{Listing, list};
 use crate::data::{curves::history, own_names, results};
 use drigs_client::blob::{self, SNAPSHOT_ARTIFACTS, SNAPSHOT_RESULTS, writers};
 
@@ -77,10 +77,14 @@ impl Scanner {
             let seen = setup.location.as_ref().map(|it| PathBuf::from(&it.path));
             let dir =
                 WorkingDir::open(&path, if plan.is_resumable { plan.alias.clone() } else { seen })?;
-            let mut listing = if plan.is_resumable {
-                list_output(&dir, uploaded)?
-            } else {
-                list(&dir.dir, &[top.into()])?
+            let mut listing = list(&dir.dir, &[top.into()])?;
+            // A node recognizes its given files only in the whole listing.
+            let separate = |listing: &mut Listing| {
+                given.map(|it| it.checkpoints.separate(listing, top).1).unwrap_or_default()
+            };
+            observed.deleted = match plan.is_resumable {
+                true => keep_output(&mut listing, uploaded, separate),
+                false => separate(&mut listing),
             };
             // The directory's own time shows that a restored file was deleted.
             listing.retain(|path, _| {
@@ -88,8 +92,6 @@ impl Scanner {
                     it.as_encoded_bytes()[0] != b'.' || !own_names::is_set_apart(it)
                 })
             });
-            observed.deleted =
-                given.map(|it| it.checkpoints.separate(&mut listing, top).1).unwrap_or_default();
             look.add(Some(top), dir, listing);
         }
         if let Some(path) =
