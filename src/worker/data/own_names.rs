@@ -8,6 +8,11 @@ use drigs_core::model::AttemptId;
 const PARTIAL: &str = ".drigs-partial-";
 const INCOMPLETE: &str = ".incomplete-";
 
+/// Returns a new name for a [temporary](is_temporary) directory.
+pub fn partial() -> String {
+    format!("{PARTIAL}{:032x}", rand::random::<u128>())
+}
+
 /// Returns the name under which a restore sets the checkpoint `name` aside.
 pub fn incomplete(name: &str) -> String {
     format!("{INCOMPLETE}{:08x}-{:.200}", rand::random::<u32>(), name.replace('/', "-"))

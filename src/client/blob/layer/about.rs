@@ -49,6 +49,9 @@ pub struct Origin {
     pub inputs: Vec<String>,
     /// The worker's record of how much of each log the attempts before this one had written.
     pub log_history: String,
+    /// The paths that `--setup` has made, and at or below which the job has changed something. Each says whether the job has deleted it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub overridden: Vec<(OsString, bool)>,
 }
 
 /// Where a job sees its checkpoint directory.

@@ -21,6 +21,7 @@ use super::{
     draft::Draft,
     failure::{Failure, classify, explain_denial, lacks_room},
     fills::Fills,
+    output::origin,
     plan::{Directories, Plan, moves_data, needs_secrets},
     restore::{continuation::Continuation, inputs, snapshot, takeover::Earlier, write::restore},
     snapshots::location::{Setup, TaskDir},
@@ -252,12 +253,18 @@ impl Download {
         };
         let secrets = self.secrets(dialer.as_ref().and_then(Dialer::proxy_url)).await;
         let secrets = secrets.with_context(|| format!("cannot fetch the job's {wanted}"))?;
-        let dataset_locks;
+        let continuation = Arc::new(continuation);
+        if earlier.as_ref().is_none_or(|it| it.needs_upload) {
+            Box::pin(self.fetch_files(&draft, owner, &continuation, (&plan, &directories))).await?;
+            for nodes in inputs::by_task(&stored.inputs) {
+                inputs::fetch(nodes, &plan, &draft, &store).await?;
+            }
+        }
+        let dataset_locks = self.fetch_datasets(&draft).await?;
         let mut given_at = Duration::ZERO;
         let results_file =
             data::results::path(draft.target(), spec.uses_container() || account.is_some());
         if let Some(earlier) = earlier {
-            dataset_locks = self.fetch_datasets(&draft).await?;
             let (own, file) = (draft.clone(), results_file.clone());
             let prepare = move || {
                 own.results_target(&file).and_then(|_| earlier.prepare(own.path()))?;
@@ -265,12 +272,6 @@ impl Download {
             };
             spawn_blocking(prepare).await?.with_context(unwritable)?;
         } else {
-            let continuation = Arc::new(continuation);
-            Box::pin(self.fetch_files(&draft, owner, &continuation, (&plan, &directories))).await?;
-            for nodes in inputs::by_task(&stored.inputs) {
-                inputs::fetch(nodes, &plan, &draft, &store).await?;
-            }
-            dataset_locks = self.fetch_datasets(&draft).await?;
             // What earlier attempts have left is restored afterwards, because it counts as output.
             let (own, discards_output) = (draft.clone(), remote.discard_output);
             given_at = spawn_blocking(move || own.record_files(discards_output))
@@ -297,6 +298,11 @@ impl Download {
                 };
                 given_at = spawn_blocking(record).await?.with_context(unwritable)?;
             }
+        }
+        if continuation.has_origin() {
+            let (own, plan) = (draft.clone(), plan.clone());
+            let announce = move || origin::announce_overridden(own.path(), &plan);
+            spawn_blocking(announce).await?.with_context(unwritable)?;
         }
         if plan.checkpoint_dir.is_some() {
             (setup.results_file, setup.interval) =

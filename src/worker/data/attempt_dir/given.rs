@@ -3,9 +3,11 @@
 //! A *given* file came with the job's upload, inputs or datasets, or its setup made it. A *restored* file was left by an earlier
 //! attempt. In doubt, such as with a damaged record, a file is neither.
 
+pub mod setup;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ffi::{CStr, OsStr},
+    ffi::{CStr, OsStr, OsString},
     fs::{self, File},
     io::{self, Write as _},
     os::{fd::BorrowedFd, unix::ffi::OsStrExt as _},
@@ -17,9 +19,9 @@ use rustix::fs::{
     AtFlags, FileType, Stat, Timespec, Timestamps, UTIME_OMIT, fstat, readlinkat, utimensat,
 };
 
+use self::setup::SetupFiles;
 use super::{AttemptDir, files::FILES};
-use crate::data::checkpoint_dir::listing::Version;
-use crate::data::settings::setup::SETUP_LOCK;
+use crate::data::checkpoint_dir::listing::{Listing, Version, below};
 use crate::system::files::create_private;
 use crate::system::tree::{self, Next};
 use drigs_client::blob::Dir;
@@ -38,8 +40,7 @@ pub struct GivenFiles {
     is_stripped: bool,
     /// The Unix time of the last change to a file of the upload or the inputs.
     pub given_at: Duration,
-    /// The Unix time at which a setup succeeded, or zero. It comes from the setup's lock file.
-    setup_ended_at: Duration,
+    setup: SetupFiles,
     /// Parents come first.
     entries: Vec<Entry>,
     /// Whether each [identity](Found::identity) is that of a restored file.
@@ -117,19 +118,41 @@ pub fn set_times(dir: &Path, time: &dyn Fn(&Path) -> Option<SystemTime>) -> io::
 impl GivenFiles {
     pub fn read(dir: &AttemptDir) -> GivenFiles {
         let bytes = fs::read(dir.path().join(RECORD)).unwrap_or_default();
-        let given = GivenFiles::decode(&bytes).unwrap_or_default();
-        GivenFiles { setup_ended_at: setup_ended_at(dir).unwrap_or_default(), ..given }
+        let mut given = GivenFiles::decode(&bytes).unwrap_or_default();
+        given.notice_setup(dir);
+        given
     }
 
     pub fn into_restored(self) -> BTreeSet<PathBuf> {
         self.restored
     }
 
-    /// Learns when the attempt's setup succeeded, if that is news.
+    /// Reads the record of the attempt's setup again, unless that had ended.
     pub fn notice_setup(&mut self, dir: &AttemptDir) {
-        if self.setup_ended_at.is_zero() {
-            self.setup_ended_at = setup_ended_at(dir).unwrap_or_default();
+        if !self.setup.has_ended() {
+            let given = self.entries.iter().filter(|it| it.flags & RESTORED == 0);
+            self.setup = SetupFiles::read(dir.path(), given);
         }
+    }
+
+    /// Whether the setup has begun, and has not succeeded. The directory is then in no state of the job.
+    pub fn is_in_setup(&self) -> bool {
+        self.setup.is_unfinished()
+    }
+
+    /// Whether the setup has changed or deleted files of the upload or the inputs.
+    pub fn has_setup_changes(&self) -> bool {
+        !self.setup.changed.is_empty()
+    }
+
+    /// Returns the [overridden paths](drigs_client::blob::Origin::overridden), if this attempt's setup shows them. `output` lists the
+    /// output files and deletions.
+    pub fn overridden(&self, output: &Listing) -> Option<Vec<(OsString, bool)>> {
+        let overridden = self.setup.made.keys().filter_map(|path| {
+            let is_deleted = output.get(path).is_some_and(|it| it.entry(path).is_none());
+            below(output, path).next().map(|_| (path.into(), is_deleted))
+        });
+        self.setup.is_listed().then(|| overridden.collect())
     }
 
     /// Whether the record exists, and the worker has deleted none of the files.
@@ -137,10 +160,10 @@ impl GivenFiles {
         !self.is_stripped && !self.entries.is_empty()
     }
 
-    /// Writes the record of the attempt whose directory is `new`, and which takes over the working directory of `old`. Deletes what the
-    /// setup has made there, because that runs again.
+    /// Writes the record of the attempt whose directory is `new`, and which takes over the working directory of `old`. Undoes the
+    /// setup there, because that runs again. The given files that it [has changed](Self::has_setup_changes) come from `new`.
     pub fn hand_over(old: &AttemptDir, new: &Path) -> io::Result<()> {
-        let (mut given, mut made) = (GivenFiles::read(old), Vec::new());
+        let (mut given, mut made) = (GivenFiles::read(old), BTreeSet::new());
         walk(&old.files(), &BTreeSet::new(), &mut |it| {
             let is_made = |path: &&Path| {
                 given.source(it) == Source::Given
@@ -149,11 +172,21 @@ impl GivenFiles {
             made.extend(it.path.filter(is_made).map(Path::to_owned));
             Next::Enter
         });
-        let top = Dir::open_ambient_dir(old.files(), cap_std::ambient_authority())?;
+        let open = |it: PathBuf| Dir::open_ambient_dir(it, cap_std::ambient_authority());
+        let (top, fresh) = (open(old.files())?, open(new.join(FILES))?);
+        given.setup.begin_removing(old.path())?;
+        let is_unchanged_since = |(path, is_deleted): &(&PathBuf, &bool)| {
+            made.contains(*path) || (**is_deleted && top.symlink_metadata(path).is_err())
+        };
+        let renewed = given.setup.changed.iter().filter(is_unchanged_since);
+        let renewed = renewed.map(|it| it.0.clone()).into_set();
+        given.entries.iter().for_each(|it| _ = made.remove(&it.path));
         // A directory stays if the job has written below it.
         made.iter().rev().for_each(|it| _ = top.remove_file(it).or_else(|_| top.remove_dir(it)));
+        // This fails below a directory that has just been moved, or that the job has deleted.
+        renewed.iter().for_each(|it| _ = fresh.rename(it, &top, it));
         let given_at = given.given_at;
-        given.add_new(old.path(), &|_| RESTORED);
+        given.add_new(old.path(), &|it| if renewed.contains(it) { 0 } else { RESTORED });
         create_private(&new.join(RECORD))?.write_all(&GivenFiles { given_at, ..given }.encode())
     }
 
@@ -200,8 +233,10 @@ impl GivenFiles {
     /// Like [`deleted`](Self::deleted). `is_dir` returns `None` for a path that does not exist.
     pub fn deleted_by(&self, is_dir: &dyn Fn(&Path) -> Option<bool>) -> Vec<PathBuf> {
         // A restore may have replaced a given file with a directory, so the last entry of a path counts.
-        let last = self.entries.iter().map(|it| (&it.path, it.flags)).into_map();
-        let first = self.entries.iter().rev().map(|it| (&it.path, it.flags)).into_map();
+        let is_kept = |it: &&Entry| self.setup.changed.get(&it.path) != Some(&true);
+        let entries = self.entries.iter().filter(is_kept).map(|it| (&it.path, it.flags));
+        let all = self.setup.made.iter().map(|(path, it)| (path, *it)).chain(entries);
+        let (last, first) = (all.clone().into_map(), all.rev().into_map());
         let mut deleted = BTreeSet::<PathBuf>::new();
         for (path, flags) in last {
             let is_gone = || {
@@ -236,8 +271,10 @@ impl GivenFiles {
 
     fn source_of(&self, path: &Path, identity: u64, changed_at: Duration) -> Source {
         let is_from_setup = || {
-            let is_during = self.given_at < changed_at && changed_at < self.setup_ended_at;
-            is_during && !self.given_at.is_zero() && !self.restored.contains(path)
+            let is_during = self.given_at < changed_at && changed_at < self.setup.unlisted_until;
+            (is_during || self.setup.identities.contains(&identity))
+                && !self.given_at.is_zero()
+                && !self.restored.contains(path)
         };
         match self.identities.get(&identity) {
             Some(true) => Source::Restored,
@@ -263,35 +300,26 @@ impl GivenFiles {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut bytes = vec![u8::from(self.is_stripped)];
-        bytes.extend((self.given_at.as_nanos() as u64).to_le_bytes());
-        for Entry { flags, identity, path } in &self.entries {
-            bytes.push(*flags);
-            bytes.extend(identity.to_le_bytes());
-            bytes.extend(path.as_os_str().as_bytes());
-            bytes.push(0);
-        }
-        bytes
+        let given_at = (self.given_at.as_nanos() as u64).to_le_bytes();
+        [&[u8::from(self.is_stripped)], &given_at[..], &encode_entries(&self.entries)].concat()
     }
 
     fn decode(bytes: &[u8]) -> Option<GivenFiles> {
         let (is_stripped, rest) = bytes.split_first()?;
-        let (given_at, mut rest) = rest.split_first_chunk()?;
-        let given_at = Duration::from_nanos(u64::from_le_bytes(*given_at));
-        let mut given =
-            GivenFiles { is_stripped: *is_stripped != 0, given_at, ..GivenFiles::default() };
-        while let Some((&flags, after)) = rest.split_first() {
-            let (identity, after) = after.split_first_chunk()?;
-            let name =
-                CStr::from_bytes_until_nul(after).ok().filter(|it| !it.is_empty())?.to_bytes();
-            let (identity, path) =
-                (u64::from_le_bytes(*identity), PathBuf::from(OsStr::from_bytes(name)));
-            given.identities.insert(identity, flags & RESTORED != 0);
-            given.restored.extend((flags & RESTORED != 0).then(|| path.clone()));
-            given.entries.push(Entry { flags, identity, path });
-            rest = &after[name.len() + 1..];
-        }
-        Some(given)
+        let (given_at, rest) = rest.split_first_chunk()?;
+        let (entries, is_restored) = (decode_entries(rest)?, |it: &Entry| it.flags & RESTORED != 0);
+        Some(GivenFiles {
+            is_stripped: *is_stripped != 0,
+            given_at: Duration::from_nanos(u64::from_le_bytes(*given_at)),
+            setup: SetupFiles::default(),
+            identities: entries.iter().map(|it| (it.identity, is_restored(it))).into_map(),
+            restored: entries
+                .iter()
+                .filter(|it| is_restored(it))
+                .map(|it| it.path.clone())
+                .into_set(),
+            entries,
+        })
     }
 }
 
@@ -354,9 +382,27 @@ pub fn walk(
     walked.is_ok() && is_complete
 }
 
-fn setup_ended_at(dir: &AttemptDir) -> Option<Duration> {
-    let lock = dir.path().join(SETUP_LOCK).metadata().ok().filter(|it| it.len() > 0)?;
-    lock.modified().ok().map(unix_time)
+fn encode_entries(entries: &[Entry]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for Entry { flags, identity, path } in entries {
+        bytes.push(*flags);
+        bytes.extend(identity.to_le_bytes());
+        bytes.extend(path.as_os_str().as_bytes());
+        bytes.push(0);
+    }
+    bytes
+}
+
+fn decode_entries(mut rest: &[u8]) -> Option<Vec<Entry>> {
+    let mut entries = Vec::new();
+    while let Some((&flags, after)) = rest.split_first() {
+        let (identity, after) = after.split_first_chunk()?;
+        let name = CStr::from_bytes_until_nul(after).ok().filter(|it| !it.is_empty())?.to_bytes();
+        let (identity, path) = (u64::from_le_bytes(*identity), OsStr::from_bytes(name).into());
+        entries.push(Entry { flags, identity, path });
+        rest = &after[name.len() + 1..];
+    }
+    Some(entries)
 }
 
 fn file_identity(path: &Path, inode: u64, size: u64, times: [Duration; 2]) -> u64 {

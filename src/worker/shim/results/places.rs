@@ -5,10 +5,11 @@
 use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use super::search::inode;
+use crate::data::attempt_dir::given::setup::ended_at;
 use crate::data::attempt_dir::{AttemptDir, Launch};
 use crate::data::settings::setup::{LogSettings, SETUP_LOCK};
 
@@ -29,7 +30,7 @@ pub struct Places {
     pub is_first_node: bool,
     /// The Unix time of the attempt's start, by the clock that dates files.
     pub started_at: Duration,
-    /// The file that gets its content when the job's setup has succeeded.
+    /// The file that says when the job's setup has succeeded.
     setup_lock: Option<PathBuf>,
 }
 
@@ -133,8 +134,6 @@ impl Places {
 
     /// Returns the Unix time from which files come from the command, or nothing during the setup.
     pub fn command_start(&self) -> Option<Duration> {
-        let Some(lock) = &self.setup_lock else { return Some(self.started_at) };
-        let modified = lock.metadata().ok().filter(|it| it.len() > 0)?.modified().ok()?;
-        modified.duration_since(SystemTime::UNIX_EPOCH).ok()
+        self.setup_lock.as_deref().map_or(Some(self.started_at), ended_at)
     }
 }

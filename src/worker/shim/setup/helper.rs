@@ -12,6 +12,7 @@ use rustix::process::{Pid, WaitOptions, waitpid};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::overlay::Overlay;
+use crate::data::attempt_dir::given::setup::ended_at;
 use crate::data::attempt_dir::{DataDir, Launch};
 use crate::data::package_socket::{self, Question, Reply};
 use crate::data::settings::setup::SETUP_LOCK;
@@ -34,8 +35,7 @@ enum Request {
 impl Helper {
     /// Returns `None` unless an environment is still to be built.
     pub fn start(proof: &SingleThreaded, launch: &Launch) -> io::Result<Option<Helper>> {
-        let is_built =
-            |env: &Path| env.with_file_name(SETUP_LOCK).metadata().is_ok_and(|it| it.len() > 0);
+        let is_built = |env: &Path| ended_at(&env.with_file_name(SETUP_LOCK)).is_some();
         let setup =
             launch.setup.as_ref().filter(|it| it.environment.is_some() && !is_built(&it.dir));
         let Some((setup, dirs)) = setup.zip(launch.dirs.as_ref()) else { return Ok(None) };

@@ -15,8 +15,9 @@ pub mod shell;
 pub mod volumes;
 
 use std::{
+    cell::RefCell,
     fs::{self, File},
-    io::{self, Write as _},
+    io,
     process::{Command, Stdio},
 };
 
@@ -26,7 +27,7 @@ use self::{
     helper::Helper,
 };
 use crate::data::attempt_dir::{
-    AttemptDir, Ended, Exit, Launch, allow_traversal, create_owned_dir,
+    AttemptDir, Ended, Exit, Launch, allow_traversal, create_owned_dir, given::setup::Recorder,
 };
 use crate::data::settings::setup::{JobDirs, SETUP_DONE, SETUP_LOCK, Setup};
 use crate::data::{cache, compile_caches::Slot, results};
@@ -128,18 +129,20 @@ impl Setup {
             return Ok(());
         }
         let unwritable = |error| cannot("write to", &self.dir, &error);
-        let mut lock =
-            cache::lock(&self.dir.with_file_name(SETUP_LOCK), || ()).map_err(unwritable)?;
+        let lock = cache::lock(&self.dir.with_file_name(SETUP_LOCK), || ()).map_err(unwritable)?;
         let path = self.dir.join(OUTCOME);
         let earlier = fs::read(&path).ok().and_then(|it| serde_json::from_slice(&it).ok());
         let outcome: Result<Variables, SetupError> = match earlier {
             Some(outcome) => outcome,
             None => {
-                let outcome = self.run(launch, helper);
+                let dir = self.dir.with_file_name("");
+                let recorder = RefCell::new(Recorder::begin(&lock, &dir));
+                let outcome = self.run(launch, helper, &recorder);
                 let json = serde_json::to_vec(&outcome).expect("the keys are strings");
                 let saved = fs::write(&path, json).map_err(unwritable);
-                // Without this record, what the setup has written counts as output files.
-                let _ = outcome.is_ok().then(|| lock.write_all(b"\n"));
+                if outcome.is_ok() {
+                    recorder.into_inner().end();
+                }
                 outcome.and_then(|variables| Ok(saved.map(|()| variables)?))
             }
         };
@@ -147,12 +150,22 @@ impl Setup {
         Ok(())
     }
 
-    fn run(&self, launch: &Launch, helper: Option<Helper>) -> Result<Variables, SetupError> {
+    fn run(
+        &self,
+        launch: &Launch,
+        helper: Option<Helper>,
+        recorder: &RefCell<Recorder<'_>>,
+    ) -> Result<Variables, SetupError> {
         let mut added = Variables::new();
         let run_command = |variables: &Variables| {
             let Some(script) = &self.command else { return Ok(()) };
             notice("running the setup command");
-            Ok(run(command::shell(script).envs(&launch.env).envs(variables), "the setup command")?)
+            let mut shell = command::shell(script);
+            let command = || run(shell.envs(&launch.env).envs(variables), "the setup command");
+            let ran = recorder.borrow_mut().around(command);
+            Ok(ran.map_err(|it| {
+                format!("cannot keep the earlier attempt's files from the setup: {it}")
+            })??)
         };
         match (&self.environment, helper) {
             (Some(wanted), Some(helper)) => {

@@ -7,7 +7,9 @@ use std::{
 };
 
 use crate::agent::{driver::path_text, staging::plan::Plan};
-use crate::data::attempt_dir::{AttemptDir, create_private, given::GivenFiles};
+use crate::data::attempt_dir::given::{GivenFiles, setup::OVERRIDDEN};
+use crate::data::attempt_dir::{AttemptDir, create_private};
+use crate::data::checkpoint_dir::listing::Listing;
 use crate::data::curves::history::{self, History};
 use drigs_client::blob::Origin;
 
@@ -21,8 +23,25 @@ pub fn write(dir: &Path, origin: &Origin) -> io::Result<()> {
     create_private(&dir.join(FILE))?.write_all(&serde_json::to_vec(origin)?)
 }
 
-/// Returns the origin of the attempt's private working directory.
-pub fn read(dir: &AttemptDir, plan: &Plan, given: &GivenFiles) -> Origin {
+/// Tells the setup of the attempt whose directory is `dir` what is overridden. That moves directories, which the nodes of a gang would
+/// repeat for each other's files.
+pub fn announce_overridden(dir: &Path, plan: &Plan) -> io::Result<()> {
+    let origin: Origin = AttemptDir::at(dir.to_owned()).read_record(FILE).unwrap_or_default();
+    if origin.overridden.is_empty() || plan.nodes > 1 {
+        return Ok(());
+    }
+    let mut file = create_private(&dir.join(OVERRIDDEN))?;
+    std::os::unix::fs::fchown(&file, plan.account.as_ref().map(|it| it.uid), None)?;
+    file.write_all(&serde_json::to_vec(&origin.overridden)?)
+}
+
+/// Replaces the origin of an attempt that has ended.
+pub fn replace(dir: &AttemptDir, origin: &Origin) -> io::Result<()> {
+    dir.write_record(FILE, origin)
+}
+
+/// Returns the origin of the attempt's private working directory, whose output files are `output`.
+pub fn read(dir: &AttemptDir, plan: &Plan, given: &GivenFiles, output: &Listing) -> Origin {
     let origin = dir.read_record(FILE).unwrap_or_else(|| Origin {
         path: plan.working_dir.as_deref().map(path_text).unwrap_or_default(),
         is_verified: true,
@@ -30,5 +49,6 @@ pub fn read(dir: &AttemptDir, plan: &Plan, given: &GivenFiles) -> Origin {
         inputs: plan.inputs.clone(),
         ..Origin::default()
     });
-    Origin { log_history: History::read(dir).encode(), ..origin }
+    let overridden = given.overridden(output).unwrap_or(origin.overridden);
+    Origin { log_history: History::read(dir).encode(), overridden, ..origin }
 }

@@ -12,11 +12,10 @@ use drigs_core::model::Collect as _;
 
 /// Adds the output files at `paths`, or all if there are none, to `sink`. Gives the calling thread the rights of the job's user.
 pub fn send(location: Location, paths: Vec<String>, sink: &mut dyn Sink) -> blob::Result<()> {
-    let dir = &location.dir;
+    let dir = &location.dir.clone();
     let plan = Plan::read(dir).map_err(io_error("read", dir.path()))?.unwrap_or_default();
     let (given, writers) =
         (GivenFiles::read(dir), Shares::read(dir).writers.into_iter().into_map());
-    let origin = Some(origin::read(dir, &plan, &given));
     let (top, mut wanted) = (location.enter()?, Vec::new());
     for path in &paths {
         let path = blob::relative_path(Path::new(path))?;
@@ -25,6 +24,7 @@ pub fn send(location: Location, paths: Vec<String>, sink: &mut dyn Sink) -> blob
     let synced =
         if plan.checkpoint_dir.is_some() { plan.declared_paths(&top)? } else { Vec::new() };
     let (mut look, mut listing) = (Look::new(), list_output(&top, &given)?);
+    let origin = Some(origin::read(dir, &plan, &given, &listing));
     listing.retain(|path, _| {
         paths.is_empty() || wanted.iter().any(|it| path.starts_with(it) || it.starts_with(path))
     });

@@ -156,7 +156,8 @@ impl Continuation {
         inputs: Vec<String>,
         mut submitted: FileTimes,
     ) -> std::io::Result<()> {
-        let Some(Origin { is_verified, uploaded_at, edited, log_history, .. }) = &self.origin
+        let Some(Origin { is_verified, uploaded_at, edited, log_history, overridden, .. }) =
+            &self.origin
         else {
             return Ok(());
         };
@@ -190,8 +191,13 @@ impl Continuation {
             edited,
             inputs,
             log_history: log_history.clone(),
+            overridden: overridden.clone(),
         };
         origin::write(draft, &origin)
+    }
+
+    pub fn has_origin(&self) -> bool {
+        self.origin.is_some()
     }
 
     /// Whether [`restore`](Self::restore) or a snapshot changes the working directory.

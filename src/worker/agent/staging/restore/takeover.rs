@@ -24,6 +24,8 @@ pub struct Earlier {
     pub changed_at: SystemTime,
     /// A file whose save was cut short. The directory is then kept, and not used.
     pub cut: Option<PathBuf>,
+    /// Whether [`prepare`](Self::prepare) needs the upload and the inputs, because the setup has changed some of them.
+    pub needs_upload: bool,
     record: Record,
     data: DataDir,
 }
@@ -54,7 +56,8 @@ impl Earlier {
             .map(Path::to_owned);
         Some(Earlier {
             attempt,
-            origin: origin::read(&dir, &old, &given),
+            origin: origin::read(&dir, &old, &given, &look.listing),
+            needs_upload: given.has_setup_changes(),
             changed_at: SystemTime::UNIX_EPOCH + Duration::from_nanos(changed),
             cut: record
                 .cut
@@ -67,10 +70,13 @@ impl Earlier {
 
     /// Records the files in the `draft` of the new attempt's directory. That gets no working directory before [`finish`](Self::finish).
     pub fn prepare(&self, draft: &Path) -> io::Result<()> {
-        crate::system::tree::remove(&draft.join(FILES))?;
+        let old = self.dir()?;
+        // If this attempt does not start, the next can no longer see what the job has done to the setup's files.
+        origin::replace(&old, &self.origin)?;
         origin::write(draft, &self.origin)?;
         self.record.write(&AttemptDir::at(draft.to_owned()));
-        GivenFiles::hand_over(&self.dir()?, draft)
+        GivenFiles::hand_over(&old, draft)?;
+        crate::system::tree::remove(&draft.join(FILES))
     }
 
     /// Moves the files into the new attempt's directory.
@@ -103,7 +109,7 @@ impl Earlier {
     }
 }
 
-/// Whether the worker has deleted none of the files.
+/// Whether the worker has deleted none of the files, and no setup has stopped halfway among them.
 fn is_whole(dir: &AttemptDir, given: &GivenFiles) -> bool {
-    given.is_whole() && !output_files::is_incomplete(dir)
+    given.is_whole() && !given.is_in_setup() && !output_files::is_incomplete(dir)
 }

@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeSet,
-    fs::File,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant, SystemTime},
@@ -20,7 +19,6 @@ use crate::agent::staging::saves::level::Status;
 use crate::agent::staging::{client::Client, output::origin, user};
 use crate::data::attempt_dir::{AttemptDir, DataDir};
 use crate::data::control::{ToAgent, notify_agent};
-use crate::data::settings::setup::SETUP_LOCK;
 use crate::data::suspension::{self, Suspension};
 use drigs_client::blob::{self, About, Progress, Sink, StatCache};
 use drigs_client::spawn_blocking;
@@ -85,16 +83,15 @@ impl Node {
         let node = self.clone();
         blob::on_thread(move || {
             let mut scanner = node.scanner.lock();
-            scanner.uploaded.notice_setup(&node.dir);
             let main = node.dir.claimed().ok().flatten().and_then(|it| it.1);
             let is_alone = node.dir.prepared().is_ok_and(|it| it.launch.ranks.len() <= 1);
             let (pause, is_running) =
                 (suspends.then(|| Pause::begin(&node)).transpose()?, node.dir.exit().is_none());
             let pids = if is_running { suspension::processes(&node.dir) } else { Some(Vec::new()) };
             let (marker, account) = (node.dir.stop_marker(), scanner.plan.account.clone());
-            let setup = File::open(node.dir.path().join(SETUP_LOCK));
+            scanner.uploaded.notice_setup(&node.dir);
             // The files of a setup become given ones when it ends.
-            let is_idle = marker.exists() || setup.is_ok_and(|it| it.try_lock_shared().is_err());
+            let is_idle = marker.exists() || scanner.uploaded.is_in_setup();
             user::switch_thread(account.as_ref())?;
             let (mut look, observed) = scanner.look(pids.as_deref())?;
             drop(scanner);
@@ -195,7 +192,9 @@ impl Node {
                     node.client.attempt,
                     SystemTime::UNIX_EPOCH + Duration::from_micros(from_nanos(look.at)),
                 )),
-                origin: plan.is_resumable.then(|| origin::read(&node.dir, plan, uploaded)),
+                origin: plan
+                    .is_resumable
+                    .then(|| origin::read(&node.dir, plan, uploaded, &look.listing)),
                 location: setup.location.clone(),
                 directory: look.locate(Path::new("")).and_then(|it| user::identify(&it.0.dir)),
                 omissions: Vec::from_iter(omission),

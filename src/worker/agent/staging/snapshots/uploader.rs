@@ -391,6 +391,7 @@ impl Uploader {
                 .ok()
                 .and_then(Result::ok);
         let judge = move |node: &Node, seen: Seen, _| {
+            let is_in_setup = node.scanner.lock().uploaded.is_in_setup();
             let mut record = node.record.lock();
             record.watch.observe(&seen.look, false);
             // The exit status may be that of a wrapper, which the signal has killed.
@@ -403,7 +404,7 @@ impl Uploader {
                     .cut_short(end)
                     .map(PathBuf::from);
             (record.has_ended, record.cut) = (true, cut.clone().map(PathBuf::into));
-            let mut status = node.status(&record, &seen, cut.is_none());
+            let mut status = node.status(&record, &seen, cut.is_none() && !is_in_setup);
             (status.has_succeeded, status.is_dirty) =
                 (end == End::Succeeded, status.is_dirty || record.has_stored);
             Ok((status, seen, cut))
@@ -423,6 +424,8 @@ impl Uploader {
                 "the save of `{}` seems unfinished",
                 path.to_string_lossy().escape_debug()
             ));
+        }
+        if !status.is_whole {
             seen.look.listing.clear();
         }
         outcome.has_newer_files = status.is_whole && status.is_dirty;
@@ -436,7 +439,8 @@ impl Uploader {
             Ok((capture, Arc::new(seen), omission))
         };
         let (capture, seen, omission) = user::run(account.as_ref(), prepare).await?;
-        outcome.has_newer_files = status.is_whole;
+        let is_whole = status.is_whole;
+        outcome.has_newer_files = is_whole;
         let root = node.upload(capture, seen, (status, omission), None).await?;
         let Some(mut view) = node.link.as_ref().map(|it| View::clone(&it.view.borrow())) else {
             node.client.commit(BlobKind::Checkpoint, root, true).await?;
@@ -469,7 +473,7 @@ impl Uploader {
             }
             match node.commit(&view, &roots, true).await {
                 Ok((_, late)) => {
-                    late.filter(|_| cut.is_none()).iter().for_each(|it| {
+                    late.filter(|_| is_whole).iter().for_each(|it| {
                         unfinished(format!("node {it} had not finished the newest save"))
                     });
                     outcome.has_newer_files = false;
