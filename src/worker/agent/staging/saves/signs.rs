@@ -82,13 +82,18 @@ impl Watch {
         let open = self
             .fresh()
             .find(|it| !it.stays_open && it.open_since.is_some_and(|at| now < at + limit(it)));
-        let since = sign.map(|_| self.waits_since.unwrap_or(now));
-        let sign = sign.filter(|_| since.is_some_and(|it| now < it + signs.wait()));
-        let found =
-            open.or_else(|| signs.missing(now).next()).map(Slot::path).or(sign).map(Path::to_owned);
+        let rest = open.or_else(|| signs.missing(now).next()).map(Slot::path);
+        // A program that never rests has one sign after another, with short gaps. So only a longer gap ends the wait.
+        let sign_at = if sign.or(rest).is_some() { now } else { self.sign_at };
+        let since = self.waits_since.filter(|it| *it > self.stored_at).unwrap_or(now);
+        let since = Some(since).filter(|_| now < sign_at + WAIT_FACTOR * QUIET);
+        let is_within = |limit: Micros| since.is_some_and(|it| now < it + limit);
+        let extra = if self.fresh().any(|it| it.size >= LARGE) { LARGE_WAIT } else { 0 };
+        let found = rest.filter(|_| is_within(2 * signs.wait() + extra));
+        let found = found.or(sign.filter(|_| is_within(signs.wait()))).map(Path::to_owned);
         let least =
             spread.filter(|_| restless().count() > 1).into_iter().chain(self.least_spread).min();
-        (self.waits_since, self.least_spread) = (since, least);
+        (self.waits_since, self.sign_at, self.least_spread) = (since, sign_at, least);
         found
     }
 }

@@ -35,8 +35,11 @@ pub struct Watch {
     pub seen_at: Micros,
     scanned_at: Micros,
     changed_at: Micros,
-    /// Since when a sign has delayed the snapshot.
+    /// Since when signs have delayed the snapshot, and when the last was seen.
+    #[serde(skip)]
     pub waits_since: Option<Micros>,
+    #[serde(skip)]
+    pub sign_at: Micros,
     /// The least time seen between the writes of the weights that change all the time.
     pub least_spread: Option<Micros>,
     has_mappings: bool,

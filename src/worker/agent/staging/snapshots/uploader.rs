@@ -209,6 +209,8 @@ impl Uploader {
                 .flatten();
             let mut status = node.status(&record, &seen, seen.look.is_running && awaited.is_none());
             status.is_busy |= has_changed;
+            // A wait that has another cause does not use up the time of the signs.
+            record.watch.waits_since.take_if(|_| status.needs_suspension && !status.may_suspend);
             let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
             Ok((
                 status,
@@ -351,7 +353,8 @@ impl Uploader {
                 let _ = spawn_blocking(record).await;
             }
             (Outcome::Refused | Outcome::Failed, _) => {
-                self.forget_chunks(outcome == Outcome::Refused)
+                self.forget_chunks(outcome == Outcome::Refused);
+                let _ = spawn_blocking(move || node.record.lock().watch.waits_since = None).await;
             }
             (Outcome::Stored { .. } | Outcome::Unchanged, _) => {}
         }
