@@ -17,6 +17,8 @@ SETUPS = [
     "echo 0 >count",
     "echo prepared >>config; chmod +x run",
     "mv packed data",
+    "mv src source",
+    "rm -f db-wal; echo empty >db",
 ]
 STEPS = [
     "echo step >>count",
@@ -30,6 +32,12 @@ STEPS = [
     "mkdir -p work/part; echo result >>work/part/x",
     "rm -rf work.old; mv work work.old",
     "rm src/main",
+    "echo row >>config",
+    "mv data packed",
+    "mkdir -p src; echo row >>src/new",
+    "echo row >>db-wal",
+    "if [ db -nt result ] || [ ! -e result ]; then echo built >>result; fi",
+    "mkdir -p sealed; chmod 700 sealed; echo key >>sealed/key; chmod 500 sealed",
 ]
 SHOW = "echo got $(find . -mindepth 1 -printf '%p:%y ' | tr ' ' '\\n' | sort) $(find . -type f | sort | xargs cat) $(test -x run && echo x)"
 
@@ -37,9 +45,9 @@ SHOW = "echo got $(find . -mindepth 1 -printf '%p:%y ' | tr ' ' '\\n' | sort) $(
 def history(seed):
     """Returns a setup, and four steps. A step may fail on a missing file."""
     rng = random.Random(seed)
-    steps = [f"({'; '.join(rng.sample(STEPS, 2))}) 2>/dev/null || true" for _ in range(4)]
+    steps = [f"({'; '.join(rng.sample(STEPS, 3))}) 2>/dev/null || true" for _ in range(4)]
     # A job that has left nothing cannot be resumed.
-    return "; ".join(rng.sample(SETUPS, 4)), [f"touch begun; {steps[0]}", *steps[1:]]
+    return "; ".join(rng.sample(SETUPS, 5)), [f"touch begun; {steps[0]}", *steps[1:]]
 
 
 class ResumedSetup(ProjectTest):
@@ -72,21 +80,30 @@ class ResumedSetup(ProjectTest):
         return job
 
     def test_from_output_files(self):
-        self.check(self.chain, range(6))
+        self.check(self.chain, [*range(5), 109])
 
     def test_from_snapshots(self):
         self.check(lambda flags, *more: self.chain([*flags, "--resumable"], *more), range(6, 12))
 
     def test_in_the_directory_of_the_last_attempt(self):
-        def retry(flags, steps, seed):
+        def requeue(flags, steps, seed):
             cases = "\n".join(f"{number}) {step};;" for number, step in enumerate(steps, 1))
-            script = f"case $DRIGS_ATTEMPT in\n{cases}\nesac; [ $DRIGS_ATTEMPT = {len(steps)} ]"
-            job = self.cluster.submit(*flags, "--resumable", "--retry", 4, *on(self.workers[seed % 2]), *sh(script))
+            pause = f"[ $DRIGS_ATTEMPT = {len(steps)} ] || {{ echo paused $DRIGS_ATTEMPT; sleep 600 & wait; }}"
+            script = f"trap 'exit 0' TERM; case $DRIGS_ATTEMPT in\n{cases}\nesac; {pause}"
+            job = self.cluster.submit(*flags, "--resumable", *on(self.workers[seed % 2]), *sh(script))
+            for number in range(1, len(steps)):
+                self.wait_for_log(job, f"paused {number}")
+                self.cluster.drigs("requeue", job)
             self.finish(job)
             self.assertIn(f"continuing from the files of attempt {job}.0.4", self.logs(job))
             return job
 
-        self.check(retry, range(12, 18))
+        self.check(requeue, range(12, 18))
+
+    def test_a_new_setup_sees_the_restored_files(self):
+        job = self.cluster.submit("--files", ".", "--setup", "true", *sh("echo old >model"))
+        resumed = self.cluster.json("rerun", job, "--resume", "--setup", "echo converted >>model", *sh("echo got $(cat model)"))
+        self.assertEqual(self.got(resumed["job_id"]), ["old converted"])
 
     def test_an_interrupted_setup_leaves_nothing_to_the_next_attempt(self):
         setup = f"mkdir lib; echo part >lib/code; echo cloning; [ $DRIGS_ATTEMPT != 1 ] || {until_exists('never')}; echo rest >>lib/code"

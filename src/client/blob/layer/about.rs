@@ -49,9 +49,11 @@ pub struct Origin {
     pub inputs: Vec<String>,
     /// The worker's record of how much of each log the attempts before this one had written.
     pub log_history: String,
-    /// The paths that `--setup` has made, and at or below which the job has changed something. Each says whether the job has deleted it.
+    /// The hash of the job's `--setup`, and the paths which that has made and the job has deleted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub setup: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub overridden: Vec<(OsString, bool)>,
+    pub removed: Vec<OsString>,
 }
 
 /// Where a job sees its checkpoint directory.

@@ -28,7 +28,10 @@ use super::{
     space::Shortfall,
     user::{self, io_error},
 };
-use crate::data::attempt_dir::{DataDir, given};
+use crate::data::attempt_dir::{
+    DataDir, FILES,
+    given::{self, replay::Replay},
+};
 use crate::data::secrets::SecretEnv;
 use crate::data::settings::steps;
 use crate::data::{self, room};
@@ -265,9 +268,9 @@ impl Download {
         let results_file =
             data::results::path(draft.target(), spec.uses_container() || account.is_some());
         if let Some(earlier) = earlier {
-            let (own, file) = (draft.clone(), results_file.clone());
+            let (own, file, plan) = (draft.clone(), results_file.clone(), plan.clone());
             let prepare = move || {
-                own.results_target(&file).and_then(|_| earlier.prepare(own.path()))?;
+                own.results_target(&file).and_then(|_| earlier.prepare(own.path(), &plan))?;
                 std::io::Result::Ok(own.earlier.set((earlier, file)).is_ok())
             };
             spawn_blocking(prepare).await?.with_context(unwritable)?;
@@ -277,6 +280,9 @@ impl Download {
             given_at = spawn_blocking(move || own.record_files(discards_output))
                 .await?
                 .with_context(unwritable)?;
+            if continuation.replays(&plan) {
+                draft.originals.get_or_init(data::own_names::partial);
+            }
             let files = draft.target_at(draft.target().files());
             let shares = Box::pin(continuation.restore(&files, &plan))
                 .await
@@ -291,18 +297,24 @@ impl Download {
                 checkpoint_notices.extend(Box::pin(restored).await?);
             }
             if directories.is_private && (continuation.has_files() || !layers.is_empty()) {
-                let own = draft.clone();
+                let (own, uid) = (draft.clone(), account.map(|it| it.uid));
                 let record = move || {
-                    shares.write(own.path())?;
-                    given::record_restored(own.path(), &shares.foreign())
+                    let dir = own.path();
+                    shares.write(dir)?;
+                    let restored_at = given::record_restored(dir, &shares.foreign())?;
+                    if let Some(originals) = own.originals.get().cloned() {
+                        Replay::write(
+                            dir,
+                            &dir.join(FILES),
+                            originals,
+                            &origin::written(dir),
+                            uid,
+                        )?;
+                    }
+                    std::io::Result::Ok(restored_at)
                 };
                 given_at = spawn_blocking(record).await?.with_context(unwritable)?;
             }
-        }
-        if continuation.has_origin() {
-            let (own, plan) = (draft.clone(), plan.clone());
-            let announce = move || origin::announce_overridden(own.path(), &plan);
-            spawn_blocking(announce).await?.with_context(unwritable)?;
         }
         if plan.checkpoint_dir.is_some() {
             (setup.results_file, setup.interval) =

@@ -32,6 +32,8 @@ pub struct Draft {
     shortfall: Arc<Shortfall>,
     /// The attempt whose files this one takes over, and its own results file.
     pub(super) earlier: OnceLock<(Earlier, PathBuf)>,
+    /// The [`Target::originals`] of the working directory, from when earlier files are restored there.
+    pub(super) originals: OnceLock<String>,
     _in_use: oneshot::Sender<()>,
 }
 
@@ -49,7 +51,18 @@ impl Draft {
             let _ = dropped.await;
             let _ = spawn_blocking(move || crate::system::tree::remove(&unused)).await;
         });
-        (Draft { path, target, account, shortfall, earlier: OnceLock::new(), _in_use }, removal)
+        (
+            Draft {
+                path,
+                target,
+                account,
+                shortfall,
+                earlier: OnceLock::new(),
+                originals: OnceLock::new(),
+                _in_use,
+            },
+            removal,
+        )
     }
 
     pub fn path(&self) -> &Path {
@@ -110,6 +123,11 @@ impl Draft {
     pub(super) fn target_at(self: &Arc<Self>, path: PathBuf) -> Target {
         let (own, is_own) = (self.clone(), path.starts_with(self.target.path()));
         Target {
+            originals: self
+                .originals
+                .get()
+                .filter(|_| path == self.target.files())
+                .map(PathBuf::from),
             enter: Arc::new(move || own.enter(&path)),
             is_own,
             shortfall: self.shortfall.clone(),

@@ -18,7 +18,7 @@ use crate::agent::driver::path_text;
 use crate::data::attempt_dir::{AttemptDir, CHECKPOINTS};
 use crate::data::settings::{checkpoints::Checkpoints, setup::LogSettings};
 use crate::system::account::Account;
-use drigs_client::blob;
+use drigs_client::blob::{self, Origin};
 use drigs_core::model::{Assignment, Collect as _, JobSpec, submit_context::SUBMIT_DIR};
 
 pub const PLAN_FILE: &str = "staging.json";
@@ -56,6 +56,9 @@ pub struct Plan {
     /// The ID of the cluster, if the job has an upload.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
+    /// The hash of the job's `--setup`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub setup: Option<String>,
 }
 
 /// The directories of an attempt as the job sees them.
@@ -162,6 +165,7 @@ impl Plan {
             is_resumable: remote.resumable,
             inputs: remote.inputs.iter().map(ToString::to_string).collect(),
             cluster: None,
+            setup: spec.project().setup.as_ref().map(|it| blake3::hash(it.as_bytes()).to_string()),
         };
         let mut directories = Directories { is_private, ..Directories::default() };
         if remote.resumable {
@@ -252,6 +256,15 @@ impl Plan {
     /// Returns the path of the checkpoint directory in the working directory `top`, if it is there. Blocks.
     pub fn inner_checkpoint_dir(&self, top: &WorkingDir) -> Option<PathBuf> {
         top.root().resolve(self.checkpoint_dir.as_deref()?).ok().flatten()
+    }
+
+    /// Whether an attempt that continues from `origin` gets a [replay](crate::data::attempt_dir::given::replay). A new setup is meant for
+    /// the restored files, and the nodes of a gang would repeat the replay's moves for each other.
+    pub fn replays(&self, origin: &Origin) -> bool {
+        self.setup.is_some()
+            && self.setup == origin.setup
+            && self.nodes <= 1
+            && (self.is_resumable || self.checkpoint_dir.is_none())
     }
 
     /// Whether the job has artifacts or checkpoints to upload.

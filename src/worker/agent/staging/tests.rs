@@ -50,6 +50,7 @@ async fn upload(store: &Store, capture: Capture, look: Look, about: About) -> Bl
 fn target(dir: &Path) -> Target {
     let dir = dir.to_owned();
     Target {
+        originals: None,
         enter: Arc::new(move || blob::open_dir(&dir)),
         is_own: true,
         shortfall: Arc::default(),
@@ -63,11 +64,7 @@ fn state(dir: &Path) -> BTreeMap<PathBuf, String> {
         let contents = it.is_file().then(|| {
             (blake3::hash(&fs::read(path).unwrap()), it.nlink(), it.blocks() * 1024 < it.len())
         });
-        format!(
-            "{:o} {:?} {target:?} {contents:?}",
-            it.mode(),
-            (!it.is_symlink()).then(|| it.modified().unwrap())
-        )
+        format!("{:o} {:?} {target:?} {contents:?}", it.mode(), it.modified().unwrap())
     };
     look_at(dir).listing.into_keys().map(|path| (path.clone(), describe(&dir.join(path)))).collect()
 }
@@ -330,6 +327,21 @@ fn every_wait_is_bounded() {
         job.save(second, text);
         assert_eq!(job.delay(), seconds, "{second}");
     }
+}
+
+/// The nodes of a gang need a moment at which none waits.
+#[test]
+fn a_program_that_rewrites_its_files_in_turn_stops_delaying_the_snapshot() {
+    let mut job = Job::new();
+    let waits = Vec::from_iter((0..100).map(|scan| {
+        job.save(&format!("out/{}.json", scan % 5), "x");
+        job.now += if scan % 7 == 0 { 2 * SECOND } else { 1_900_000 };
+        let look = job.look();
+        job.watch.observe(&look, true);
+        job.watch.awaited(&look, true).is_some()
+    }));
+    assert!(waits[..60].iter().filter(|it| **it).count() > 40, "{waits:?}");
+    assert!(!waits[70..].contains(&true), "{waits:?}");
 }
 
 #[test]

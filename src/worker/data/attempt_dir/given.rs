@@ -3,6 +3,7 @@
 //! A *given* file came with the job's upload, inputs or datasets, or its setup made it. A *restored* file was left by an earlier
 //! attempt. In doubt, such as with a damaged record, a file is neither.
 
+pub mod replay;
 pub mod setup;
 
 use std::{
@@ -21,7 +22,8 @@ use rustix::fs::{
 
 use self::setup::SetupFiles;
 use super::{AttemptDir, files::FILES};
-use crate::data::checkpoint_dir::listing::{Listing, Version, below};
+use crate::data::checkpoint_dir::listing::{Listing, Version};
+use crate::data::own_names;
 use crate::system::files::create_private;
 use crate::system::tree::{self, Next};
 use drigs_client::blob::Dir;
@@ -145,14 +147,18 @@ impl GivenFiles {
         !self.setup.changed.is_empty()
     }
 
-    /// Returns the [overridden paths](drigs_client::blob::Origin::overridden), if this attempt's setup shows them. `output` lists the
-    /// output files and deletions.
-    pub fn overridden(&self, output: &Listing) -> Option<Vec<(OsString, bool)>> {
-        let overridden = self.setup.made.keys().filter_map(|path| {
-            let is_deleted = output.get(path).is_some_and(|it| it.entry(path).is_none());
-            below(output, path).next().map(|_| (path.into(), is_deleted))
-        });
-        self.setup.is_listed().then(|| overridden.collect())
+    /// Returns the given paths that `output` lists, as changed or deleted. Parents come first.
+    pub fn changed_in(&self, output: &Listing) -> BTreeSet<PathBuf> {
+        let given = self.entries.iter().filter(|it| it.flags & RESTORED == 0).map(|it| &it.path);
+        given.filter(|it| output.contains_key(*it)).cloned().into_set()
+    }
+
+    /// Returns what `--setup` has made and `output` lists as deleted, if this attempt's record shows that.
+    pub fn removed_in(&self, output: &Listing) -> Option<Vec<OsString>> {
+        let is_deleted =
+            |path: &&PathBuf| output.get(*path).is_some_and(|it| it.entry(path).is_none());
+        let removed = self.setup.made.keys().filter(is_deleted).map(OsString::from);
+        self.setup.is_listed().then(|| removed.collect())
     }
 
     /// Whether the record exists, and the worker has deleted none of the files.
@@ -287,6 +293,9 @@ impl GivenFiles {
     /// Adds what the record lacks of the working directory of `dir`.
     fn add_new(&mut self, dir: &Path, flags: &dyn Fn(&Path) -> u8) {
         walk(&dir.join(FILES), &BTreeSet::new(), &mut |it| {
+            if it.is_temporary() {
+                return Next::Skip;
+            }
             if let Some(path) = it.path
                 && let identity = it.identity(path)
                 && !self.identities.contains_key(&identity)
@@ -327,6 +336,11 @@ impl Found<'_> {
     /// The Unix time of its last change, which a job cannot set.
     pub fn changed_at(&self) -> Duration {
         stat_time(self.stat.st_ctime, self.stat.st_ctime_nsec)
+    }
+
+    fn is_temporary(&self) -> bool {
+        let name = self.name.to_bytes();
+        name.starts_with(b".") && own_names::is_temporary(OsStr::from_bytes(name))
     }
 
     fn modified_at(&self) -> Duration {

@@ -32,7 +32,7 @@
 //!     uploaded, keep        by the agent: empty markers for a successful and a failed upload of results
 //!     env-changes/          by the kernel: what the job has changed in its environment
 //!     setup.lock            by the process that builds the environment, which locks it: what the setup has done in files/
-//!     overridden.json       by the agent, before the start: what an earlier attempt has done to the files of its setup
+//!     replay.json           by the agent, before the start: what to hide from the setup of a resumed job
 //!     env/, setup-done      by the job's process: its environment; by the shim: an empty marker for the end of the setup
 //!     tmp                   by the shim: a link to the attempt's TMPDIR, until that is deleted
 //!     results.json          by the job, possibly in results/

@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::agent::{driver::path_text, staging::plan::Plan};
-use crate::data::attempt_dir::given::{GivenFiles, setup::OVERRIDDEN};
+use crate::data::attempt_dir::given::GivenFiles;
 use crate::data::attempt_dir::{AttemptDir, create_private};
 use crate::data::checkpoint_dir::listing::Listing;
 use crate::data::curves::history::{self, History};
@@ -23,16 +23,9 @@ pub fn write(dir: &Path, origin: &Origin) -> io::Result<()> {
     create_private(&dir.join(FILE))?.write_all(&serde_json::to_vec(origin)?)
 }
 
-/// Tells the setup of the attempt whose directory is `dir` what is overridden. That moves directories, which the nodes of a gang would
-/// repeat for each other's files.
-pub fn announce_overridden(dir: &Path, plan: &Plan) -> io::Result<()> {
-    let origin: Origin = AttemptDir::at(dir.to_owned()).read_record(FILE).unwrap_or_default();
-    if origin.overridden.is_empty() || plan.nodes > 1 {
-        return Ok(());
-    }
-    let mut file = create_private(&dir.join(OVERRIDDEN))?;
-    std::os::unix::fs::fchown(&file, plan.account.as_ref().map(|it| it.uid), None)?;
-    file.write_all(&serde_json::to_vec(&origin.overridden)?)
+/// Returns what [`write`] has written.
+pub fn written(dir: &Path) -> Origin {
+    AttemptDir::at(dir.to_owned()).read_record(FILE).unwrap_or_default()
 }
 
 /// Replaces the origin of an attempt that has ended.
@@ -49,6 +42,11 @@ pub fn read(dir: &AttemptDir, plan: &Plan, given: &GivenFiles, output: &Listing)
         inputs: plan.inputs.clone(),
         ..Origin::default()
     });
-    let overridden = given.overridden(output).unwrap_or(origin.overridden);
-    Origin { log_history: History::read(dir).encode(), overridden, ..origin }
+    let removed = given.removed_in(output).unwrap_or(origin.removed);
+    Origin {
+        log_history: History::read(dir).encode(),
+        setup: plan.setup.clone(),
+        removed,
+        ..origin
+    }
 }

@@ -156,7 +156,7 @@ impl Continuation {
         inputs: Vec<String>,
         mut submitted: FileTimes,
     ) -> std::io::Result<()> {
-        let Some(Origin { is_verified, uploaded_at, edited, log_history, overridden, .. }) =
+        let Some(Origin { is_verified, uploaded_at, edited, log_history, setup, removed, .. }) =
             &self.origin
         else {
             return Ok(());
@@ -191,13 +191,14 @@ impl Continuation {
             edited,
             inputs,
             log_history: log_history.clone(),
-            overridden: overridden.clone(),
+            setup: setup.clone(),
+            removed: removed.clone(),
         };
         origin::write(draft, &origin)
     }
 
-    pub fn has_origin(&self) -> bool {
-        self.origin.is_some()
+    pub fn replays(&self, plan: &Plan) -> bool {
+        self.origin.as_ref().is_some_and(|it| plan.replays(it))
     }
 
     /// Whether [`restore`](Self::restore) or a snapshot changes the working directory.

@@ -1,6 +1,7 @@
 //! Lets a retry of a resumable job continue in the directory of an earlier attempt on this worker. Everything here blocks.
 
 use std::{
+    collections::BTreeSet,
     fs, io,
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
@@ -11,9 +12,14 @@ use crate::agent::staging::output::origin;
 use crate::agent::staging::saves::signs::{End, Signs};
 use crate::agent::staging::snapshots::scanner::Record;
 use crate::agent::staging::{plan::Plan, user::WorkingDir};
-use crate::data::attempt_dir::{AttemptDir, DataDir, FILES, given::GivenFiles, output_files};
-use crate::data::{curves::history, results};
-use drigs_client::{blob::Origin, proc::boot_id};
+use crate::data::attempt_dir::given::{self, GivenFiles, replay::Replay};
+use crate::data::attempt_dir::{AttemptDir, DataDir, FILES, output_files};
+use crate::data::{curves::history, own_names, results};
+use crate::system::tree::{self, Next};
+use drigs_client::{
+    blob::{Dir, Origin},
+    proc::boot_id,
+};
 use drigs_core::model::AttemptId;
 
 /// The newest directory that an earlier attempt of the task has left here.
@@ -24,8 +30,10 @@ pub struct Earlier {
     pub changed_at: SystemTime,
     /// A file whose save was cut short. The directory is then kept, and not used.
     pub cut: Option<PathBuf>,
-    /// Whether [`prepare`](Self::prepare) needs the upload and the inputs, because the setup has changed some of them.
+    /// Whether [`prepare`](Self::prepare) needs the upload and the inputs, because the setup must see some as they were.
     pub needs_upload: bool,
+    /// The given paths that the job has changed, if the setup is replayed.
+    changed: BTreeSet<PathBuf>,
     record: Record,
     data: DataDir,
 }
@@ -46,7 +54,7 @@ impl Earlier {
         let (top, mut look, mut record) =
             (WorkingDir::open(&dir.files(), None).ok()?, Look::new(), Record::read(&dir));
         let listing = list_output(&top, &given).ok()?;
-        let changed = listing.values().map(|it| it.changed.unsigned_abs()).max()?;
+        let changed_at = listing.values().map(|it| it.changed.unsigned_abs()).max()?;
         look.add(Some(Path::new("")), top, listing);
         record.watch.observe(&look, false);
         let has_rebooted = dir.prepared().ok().map(|it| it.boot_id) != boot_id().ok();
@@ -54,11 +62,15 @@ impl Earlier {
         let cut = Signs { watch: &record.watch, look: &look, is_first_node: true }
             .cut_short(end)
             .map(Path::to_owned);
+        let origin = origin::read(&dir, &old, &given, &look.listing);
+        let changed =
+            if plan.replays(&origin) { given.changed_in(&look.listing) } else { BTreeSet::new() };
         Some(Earlier {
             attempt,
-            origin: origin::read(&dir, &old, &given, &look.listing),
-            needs_upload: given.has_setup_changes(),
-            changed_at: SystemTime::UNIX_EPOCH + Duration::from_nanos(changed),
+            origin,
+            needs_upload: given.has_setup_changes() || !changed.is_empty(),
+            changed,
+            changed_at: SystemTime::UNIX_EPOCH + Duration::from_nanos(changed_at),
             cut: record
                 .cut
                 .map(PathBuf::from)
@@ -69,14 +81,31 @@ impl Earlier {
     }
 
     /// Records the files in the `draft` of the new attempt's directory. That gets no working directory before [`finish`](Self::finish).
-    pub fn prepare(&self, draft: &Path) -> io::Result<()> {
+    pub fn prepare(&self, draft: &Path, plan: &Plan) -> io::Result<()> {
         let old = self.dir()?;
         // If this attempt does not start, the next can no longer see what the job has done to the setup's files.
         origin::replace(&old, &self.origin)?;
         origin::write(draft, &self.origin)?;
         self.record.write(&AttemptDir::at(draft.to_owned()));
         GivenFiles::hand_over(&old, draft)?;
-        crate::system::tree::remove(&draft.join(FILES))
+        if plan.replays(&self.origin) {
+            let (originals, uid) = (own_names::partial(), plan.account.as_ref().map(|it| it.uid));
+            let open = |it: PathBuf| Dir::open_ambient_dir(it, cap_std::ambient_authority());
+            let (fresh, top) = (open(draft.join(FILES))?, open(old.files())?);
+            // The fresh directory belongs to the job's user, and so becomes that of the originals.
+            given::walk(&draft.join(FILES), &BTreeSet::new(), &mut |it| {
+                let Some(path) = it.path else { return Next::Skip };
+                let mut later = self.changed.range(path.to_owned()..);
+                if later.next().is_some_and(|it| it.starts_with(path)) {
+                    return if self.changed.contains(path) { Next::Skip } else { Next::Enter };
+                }
+                let _ = fresh.remove_file(path).or_else(|_| fresh.remove_dir_all(path));
+                Next::Skip
+            });
+            open(draft.to_owned())?.rename(FILES, &top, &originals)?;
+            Replay::write(draft, &old.files(), originals, &self.origin, uid)?;
+        }
+        tree::remove(&draft.join(FILES))
     }
 
     /// Moves the files into the new attempt's directory.

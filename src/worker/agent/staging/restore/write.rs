@@ -15,6 +15,8 @@ pub struct Target {
     /// Whether DRIGS made the directory, so that whatever is in the way may be replaced.
     pub is_own: bool,
     pub shortfall: Arc<Shortfall>,
+    /// The subdirectory that gets what is replaced or deleted.
+    pub originals: Option<PathBuf>,
 }
 
 /// Applies the deletions of `layer`, and writes the rest. With the `cache` of the job's owner, large files share their blocks with that.
@@ -46,10 +48,25 @@ async fn write(
     let size = Bytes(layer.size());
     let deleted = layer.items.iter().rev().filter(|it| matches!(it.1.content, Content::Deleted));
     let deleted: Vec<PathBuf> = deleted.map(|it| it.0.clone()).collect();
+    let kept = layer.items.iter().filter(|_| target.originals.is_some());
+    let kept = Vec::from_iter(
+        kept.map(|(path, it)| (path.clone(), matches!(it.content, Content::Directory))),
+    );
     // The drafts can be renamed or removed only with the worker's rights, so the thread does not own them.
     let (large, drafts) = LargeFiles::take(cache, &mut layer).await?;
     let write = move |download: blob::Download| {
         let dir = (target.enter)()?;
+        for (path, stays_dir) in kept {
+            let to = target.originals.clone().unwrap_or_default().join(&path);
+            let moved = match dir.symlink_metadata(&path).map(|it| it.is_dir()) {
+                Ok(true) if !stays_dir => dir.create_dir_all(to),
+                Ok(false) => dir
+                    .create_dir_all(to.with_file_name(""))
+                    .and_then(|()| dir.rename(&path, &dir, to)),
+                Ok(true) | Err(_) => Ok(()),
+            };
+            moved.map_err(io_error("move", path))?;
+        }
         for path in deleted {
             // A directory stays if it has other files.
             match dir

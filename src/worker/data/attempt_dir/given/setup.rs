@@ -1,28 +1,24 @@
 //! The record of what an attempt's setup has done in the working directory. Everything here blocks.
 //!
 //! The setup's process writes it into its [lock file](SETUP_LOCK): a state, and then entries as in the [record](super) of given files.
-//! A snapshot lacks what the setup has made, because the next attempt runs the setup again. What the job has done to those files is
-//! *overridden*: it is hidden from the next setup command, and repeated afterwards.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ffi::OsString,
-    fs::{self, File},
-    io::{self, ErrorKind, Read as _},
+    fs::File,
+    io::{self, Read as _},
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
 
+use super::replay::Replay;
 use super::{DELETED, DIRECTORY, Entry, decode_entries, encode_entries, unix_time, walk};
 use crate::data::attempt_dir::FILES;
-use crate::data::{own_names, settings::setup::SETUP_LOCK};
+use crate::data::settings::setup::SETUP_LOCK;
 use crate::system::clock::time_until_past;
-use crate::system::tree::{self, Next};
+use crate::system::tree::Next;
 use drigs_core::model::Collect as _;
 
-/// The file in an attempt's directory with the [overridden paths](drigs_client::blob::Origin::overridden). The job's user owns it.
-pub const OVERRIDDEN: &str = "overridden.json";
 /// The state until the setup has succeeded.
 const BEGUN: u8 = 0;
 const DONE: u8 = 1;
@@ -117,35 +113,25 @@ impl<'a> Recorder<'a> {
         let _ = lock.set_len(0).and_then(|()| lock.write_all_at(&[BEGUN], 0));
         let (seen, changes, changed_at) = Default::default();
         let mut recorder = Recorder { lock, dir, seen, changes, changed_at };
-        recorder.look(0);
-        recorder.changes.clear();
+        recorder.skip();
         recorder
     }
 
-    /// Runs the setup `command` without the overridden paths, and then gives those the state that they had before.
+    /// Runs the setup `command`, within the attempt's [`Replay`] if it has one.
     pub fn around<T>(&mut self, command: impl FnOnce() -> T) -> io::Result<T> {
-        let paths: Vec<(OsString, bool)> = match fs::read(self.dir.join(OVERRIDDEN)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-            read => serde_json::from_slice(&read?)?,
-        };
-        let top = self.dir.join(FILES);
-        let (aside, mut moved) = (top.join(own_names::partial()), Vec::new());
-        for (path, _) in &paths {
-            let (path, to) = (top.join(path), aside.join(moved.len().to_string()));
-            // Parents come first, and take their contents along.
-            if path.symlink_metadata().is_ok() {
-                fs::create_dir_all(&aside).and_then(|()| fs::rename(&path, &to))?;
-                moved.push((to, path));
-            }
-        }
         self.look(0);
-        let result = command();
+        let replay = Replay::begin(self.dir)?;
+        replay.iter().for_each(|_| self.skip());
+        let (first, result) = (self.changes.len(), command());
         self.look(BY_COMMAND);
-        for path in paths.iter().filter(|it| it.1).map(|it| top.join(&it.0)) {
-            path.symlink_metadata().map_or(Ok(()), |_| tree::remove(&path))?;
+        if let Some(replay) = replay {
+            replay
+                .backdate(self.dir, &self.changes[first..].iter().map(|it| &*it.path).into_set())?;
+            self.look(BY_COMMAND);
+            replay.end(self.dir)?;
+            self.skip();
         }
-        moved.iter().try_for_each(|(from, to)| move_over(from, to))?;
-        moved.first().map_or(Ok(()), |_| tree::remove(&aside)).map(|()| result)
+        Ok(result)
     }
 
     /// Records that the setup has succeeded.
@@ -160,11 +146,18 @@ impl<'a> Recorder<'a> {
         let _ = self.lock.write_all_at(&[DONE], 0);
     }
 
+    /// Takes the changes since the last look as not the setup's.
+    fn skip(&mut self) {
+        let count = self.changes.len();
+        self.look(0);
+        self.changes.truncate(count);
+    }
+
     /// Adds the changes since the last look, with these `flags`.
     fn look(&mut self, flags: u8) {
         let mut old = std::mem::take(&mut self.seen);
         walk(&self.dir.join(FILES), &BTreeSet::new(), &mut |it| {
-            let Some(path) = it.path else { return Next::Skip };
+            let Some(path) = it.path.filter(|_| !it.is_temporary()) else { return Next::Skip };
             let identity = it.identity(path);
             if old.remove(path) != Some(identity) {
                 let flags = flags | if it.kind.is_dir() { DIRECTORY } else { 0 };
@@ -180,20 +173,4 @@ impl<'a> Recorder<'a> {
             path,
         }));
     }
-}
-
-/// Replaces `to` by `from`. Two directories are merged.
-fn move_over(from: &Path, to: &Path) -> io::Result<()> {
-    match to.symlink_metadata() {
-        Ok(old)
-            if old.is_dir() && from.symlink_metadata()?.is_dir() && fs::remove_dir(to).is_err() =>
-        {
-            let names = fs::read_dir(from)?.map(|it| Ok(it?.file_name()));
-            let names: Vec<OsString> = names.collect::<io::Result<_>>()?;
-            return names.iter().try_for_each(|it| move_over(&from.join(it), &to.join(it)));
-        }
-        Ok(_) => tree::remove(to)?,
-        Err(_) => fs::create_dir_all(to.with_file_name(""))?,
-    }
-    fs::rename(from, to)
 }

@@ -1,0 +1,140 @@
+//! Lets the `--setup` of a resumed job see the directory that it saw the first time. Everything here blocks.
+//!
+//! A snapshot lacks what the setup has made, so the setup runs again. Its process first hides the restored files, and brings back the
+//! given files that the job has changed. After the command, it repeats the job's changes.
+
+use std::{
+    collections::BTreeSet,
+    ffi::OsString,
+    fs,
+    io::{self, ErrorKind, Write as _},
+    os::unix::fs::{MetadataExt as _, fchown},
+    path::Path,
+    time::SystemTime,
+};
+
+use serde::{Deserialize, Serialize};
+
+use super::{GivenFiles, Source, set_times, walk};
+use crate::data::attempt_dir::{AttemptDir, FILES};
+use crate::data::own_names;
+use crate::system::files::create_private;
+use crate::system::tree::{self, Next};
+use drigs_client::blob::{Dir, Origin};
+
+/// The file in an attempt's directory. The job's user owns it.
+const FILE: &str = "replay.json";
+
+/// Paths are relative to the working directory.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Replay {
+    /// A temporary directory with the given versions of what the job has changed or deleted, if there are any.
+    originals: String,
+    /// A temporary directory for the `restored` paths, each of which includes all below it.
+    hidden: String,
+    restored: Vec<OsString>,
+    deleted: Vec<OsString>,
+    /// The latest time for a file that the setup makes. A later one would make the job's results look outdated.
+    latest: Option<SystemTime>,
+}
+
+impl Replay {
+    /// Writes the plan for the attempt whose directory is `dir`, and whose restored files are in `files`.
+    pub fn write(
+        dir: &Path,
+        files: &Path,
+        originals: String,
+        origin: &Origin,
+        uid: Option<u32>,
+    ) -> io::Result<()> {
+        let (given, mut restored) = (GivenFiles::read(&AttemptDir::at(dir.to_owned())), Vec::new());
+        walk(files, &BTreeSet::new(), &mut |it| match (given.source(it), it.path) {
+            (Source::Given, _) => Next::Enter,
+            (Source::Restored, Some(path)) => {
+                restored.push(path.into());
+                Next::Skip
+            }
+            (Source::Restored | Source::Command, _) => Next::Skip,
+        });
+        let top = Dir::open_ambient_dir(files, cap_std::ambient_authority())?;
+        let deleted = given.deleted(&top).into_iter().map(OsString::from);
+        let deleted = deleted.chain(origin.removed.iter().cloned());
+        let replay = Replay {
+            originals,
+            hidden: own_names::partial(),
+            restored,
+            deleted: deleted.filter(|it| top.symlink_metadata(it).is_err()).collect(),
+            // What is made of new code is new.
+            latest: origin.uploaded_at.filter(|_| origin.edited.is_empty()),
+        };
+        let mut file = create_private(&dir.join(FILE))?;
+        fchown(&file, uid, None).and_then(|()| file.write_all(&serde_json::to_vec(&replay)?))
+    }
+
+    /// Begins the replay of the attempt whose directory is `dir`, if it has one.
+    pub(super) fn begin(dir: &Path) -> io::Result<Option<Replay>> {
+        let replay: Replay = match fs::read(dir.join(FILE)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            read => serde_json::from_slice(&read?)?,
+        };
+        let top = dir.join(FILES);
+        let (originals, hidden) = (top.join(&replay.originals), top.join(&replay.hidden));
+        for path in &replay.restored {
+            move_over(&top.join(path), &hidden.join(path))?;
+        }
+        if originals.exists() {
+            move_into(&originals, &top).and_then(|()| tree::remove(&originals))?;
+        }
+        Ok(Some(replay))
+    }
+
+    /// Gives the files that the setup has `made` their earlier time.
+    pub(super) fn backdate(&self, dir: &Path, made: &BTreeSet<&Path>) -> io::Result<()> {
+        let Some(latest) = self.latest else { return Ok(()) };
+        set_times(dir, &|path| {
+            let file = dir.join(FILES).join(made.get(path)?).symlink_metadata().ok()?;
+            // A file with several names may belong to a cache.
+            (file.nlink() == 1 && file.modified().ok()? > latest).then_some(latest)
+        })
+    }
+
+    pub(super) fn end(self, dir: &Path) -> io::Result<()> {
+        let top = dir.join(FILES);
+        for path in self.deleted.iter().map(|it| top.join(it)) {
+            path.symlink_metadata().map_or(Ok(()), |_| tree::remove(&path))?;
+        }
+        let hidden = top.join(self.hidden);
+        if hidden.exists() {
+            move_into(&hidden, &top).and_then(|()| tree::remove(&hidden))?;
+        }
+        Ok(())
+    }
+}
+
+fn move_into(from: &Path, to: &Path) -> io::Result<()> {
+    let names = fs::read_dir(from)?.map(|it| Ok(it?.file_name()));
+    let names: Vec<OsString> = names.collect::<io::Result<_>>()?;
+    names.iter().try_for_each(|it| move_over(&from.join(it), &to.join(it)))
+}
+
+/// Replaces `to` by `from`. A directory that has something is merged with another.
+fn move_over(from: &Path, to: &Path) -> io::Result<()> {
+    let new = match from.symlink_metadata() {
+        // The build of the environment has deleted it.
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        found => found?,
+    };
+    // Moving a directory, or what is in it, needs the right to write to it.
+    let is_locked = new.is_dir() && new.mode() & 0o700 != 0o700;
+    if is_locked {
+        fs::set_permissions(from, std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
+    }
+    match to.symlink_metadata() {
+        Ok(old) if old.is_dir() && new.is_dir() && fs::read_dir(to)?.next().is_some() => {
+            move_into(from, to)?
+        }
+        Ok(_) => tree::remove(to).and_then(|()| fs::rename(from, to))?,
+        Err(_) => fs::create_dir_all(to.with_file_name("")).and_then(|()| fs::rename(from, to))?,
+    }
+    if is_locked { fs::set_permissions(to, new.permissions()) } else { Ok(()) }
+}
