@@ -19,7 +19,7 @@ pub const CHANGES_DIR: &str = "env-changes";
 /// An empty file in an attempt's directory, which the shim creates when the setup has ended.
 pub const SETUP_DONE: &str = "setup-done";
 /// The file in an attempt's directory that the building process locks. A lock inside the environment would not hold across its overlay.
-/// That process also writes its [record](crate::data::attempt_dir::given::setup) there. Unlike [`SETUP_DONE`], that precedes the command.
+/// That process also writes its record there (`given::setup`). Unlike [`SETUP_DONE`], that precedes the command.
 pub const SETUP_LOCK: &str = "setup.lock";
 /// Time after which a job that is still in its setup is stopped, because no time limit applies there.
 pub const MAX_SETUP_TIME: Millis = Millis::from_hours(6);
