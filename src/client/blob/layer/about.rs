@@ -49,9 +49,10 @@ pub struct Origin {
     pub inputs: Vec<String>,
     /// The worker's record of how much of each log the attempts before this one had written.
     pub log_history: String,
-    /// The hash of the job's `--setup`, and the paths which that has made and the job has deleted.
+    /// The hash of the job's `--setup` command.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub setup: Option<String>,
+    /// The paths that the setup command created and the job then deleted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<OsString>,
 }

@@ -23,7 +23,7 @@ pub fn write(dir: &Path, origin: &Origin) -> io::Result<()> {
     create_private(&dir.join(FILE))?.write_all(&serde_json::to_vec(origin)?)
 }
 
-/// Returns what [`write()`] has written.
+/// Returns the origin that is saved in the attempt's directory `dir`, or the default if there is none.
 pub fn written(dir: &Path) -> Origin {
     AttemptDir::at(dir.to_owned()).read_record(FILE).unwrap_or_default()
 }

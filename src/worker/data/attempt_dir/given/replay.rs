@@ -88,7 +88,7 @@ impl Replay {
         Ok(Some(replay))
     }
 
-    /// Gives the files that the setup has `made` their earlier time.
+    /// Moves the modification times of the files in `made` back to `latest`, if they are later.
     pub(super) fn backdate(&self, dir: &Path, made: &BTreeSet<&Path>) -> io::Result<()> {
         let Some(latest) = self.latest else { return Ok(()) };
         set_times(dir, &|path| {
@@ -117,7 +117,7 @@ fn move_into(from: &Path, to: &Path) -> io::Result<()> {
     names.iter().try_for_each(|it| move_over(&from.join(it), &to.join(it)))
 }
 
-/// Replaces `to` by `from`. A directory that has something is merged with another.
+/// Replaces `to` by `from`. If both are directories and `to` is not empty, merges them instead.
 fn move_over(from: &Path, to: &Path) -> io::Result<()> {
     let new = match from.symlink_metadata() {
         // The build of the environment has deleted it.

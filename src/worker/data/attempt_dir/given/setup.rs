@@ -38,13 +38,13 @@ pub(super) struct SetupFiles {
     pub unlisted_until: Duration,
     /// The identities of what the setup has made or changed.
     pub identities: BTreeSet<u64>,
-    /// The given paths that it has changed, and whether it has deleted each.
+    /// The paths of the upload and inputs that the setup changed. The value is true if it deleted the path.
     pub changed: BTreeMap<PathBuf, bool>,
     /// The flags of the other paths that its command has made.
     pub made: BTreeMap<PathBuf, u8>,
 }
 
-/// Writes the record. It runs in the setup's process, as the job's user.
+/// Records which files a setup creates, changes and deletes. It runs in the setup's process, as the job's user.
 pub struct Recorder<'a> {
     lock: &'a File,
     dir: &'a Path,
@@ -153,7 +153,7 @@ impl<'a> Recorder<'a> {
         self.changes.truncate(count);
     }
 
-    /// Adds the changes since the last look, with these `flags`.
+    /// Scans the working directory, and records what changed since the last scan. New entries get `flags`.
     fn look(&mut self, flags: u8) {
         let mut old = std::mem::take(&mut self.seen);
         walk(&self.dir.join(FILES), &BTreeSet::new(), &mut |it| {
