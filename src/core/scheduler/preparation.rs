@@ -138,7 +138,10 @@ fn assignment(
 /// Returns only the settings that fill caches. The stored datasets come first, in their order.
 fn reduce(full: &JobSpec, may_run_programs: bool) -> JobSpec {
     let mut spec = JobSpec::default();
-    full.remote().files.into_iter().for_each(|it| spec.remote_mut().files = Some(it));
+    if let files @ Some(_) = full.remote().files {
+        let remote = spec.remote_mut();
+        (remote.files, remote.file_times) = (files, full.remote().file_times);
+    }
     let has_command = |it: &&DatasetUse| {
         it.resolved.as_ref().is_some_and(|it| matches!(it.source, DatasetSource::Command(_)))
     };
@@ -176,4 +179,19 @@ pub fn stored_datasets(spec: &JobSpec) -> impl Iterator<Item = &DatasetUse> {
         .datasets
         .iter()
         .filter(|it| it.resolved.as_ref().is_some_and(|it| it.tree().is_some()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{BlobHash, TreeRef};
+
+    /// Otherwise the job's start would ask for the times behind the upload of the job before it.
+    #[test]
+    fn the_times_of_an_upload_are_fetched_with_it() {
+        let tree = |name: &[u8]| Some(TreeRef { root: BlobHash::of(name), size: Bytes(1) });
+        let mut spec = JobSpec::default();
+        (spec.remote_mut().files, spec.remote_mut().file_times) = (tree(b"files"), tree(b"times"));
+        assert_eq!(reduce(&spec, false).remote, spec.remote);
+    }
 }
