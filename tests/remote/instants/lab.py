@@ -25,7 +25,8 @@ from histories.lab import HTTP, LABS, chosen_seeds
 from . import program
 from .by_hand import RunByHand
 
-HISTORIES_PER_LAB, MACHINES = 50, 3
+# The test repeats every step of every program by hand, and would fall behind more of them.
+HISTORIES_PER_LAB, MACHINES = 10, 3
 # Jobs on one node run on the machine with this label, so one loss hits all jobs.
 DOOMED = "doomed=yes"
 # The seconds for which a job is watched for more snapshots. Suspensions are rationed, so none has to come.
