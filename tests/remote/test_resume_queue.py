@@ -114,6 +114,18 @@ class Nodes(QueueTest):
         steps = ("echo 1 >out/old", "echo 1 >out/shard"), ("rm out/old", "echo 2 >out/shard"), (show, show)
         self.assertEqual(self.chain(["--resumable"], *steps), ["shard uploaded 2"] * 2)
 
+    def test_a_setup_may_not_change_the_restored_files(self):
+        job = self.submit("echo 1 >count", "--nodes", 2, "--resumable", "--setup", "echo 0 >count")
+        resumed = self.resume(job, *sh("echo got $(cat count)"))
+        self.assertIn("it has changed `count`", self.start_failure(resumed))
+        self.assertEqual(self.got(self.resume(job, "--setup", "[ -e count ]", *sh("echo got $(cat count)"))), ["1"] * 2)
+
+    def test_a_setup_that_leaves_them_alone_does_not_bring_back_what_the_job_has_deleted(self):
+        setup = "[ -e count ] || echo 0 >count; mkdir -p todo __pycache__; touch todo/a todo/b; date +%N >__pycache__/code.pyc"
+        work, show = "echo 1 >count; rm todo/a; echo >__pycache__/code.pyc", "echo got $(cat count) $(ls todo)"
+        steps = (work, work), ("true", "true"), (show, show)
+        self.assertEqual(self.chain(["--resumable", "--setup", setup], *steps), ["1 b"] * 2)
+
     def test_the_first_snapshot_has_the_output_files_that_the_job_resumed(self):
         show = "echo got $(cat a out/b c)"
         steps = ("echo 1 >a", "echo 2 >out/b"), ("echo 3 >c", "true"), (show, show)

@@ -7,7 +7,7 @@ use std::{
     fs::File,
     path::{Path, PathBuf},
     sync::Arc,
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use anyhow::Context as _;
@@ -19,14 +19,14 @@ use super::{
     client::Client,
     datasets::{self, DatasetDownload},
     draft::Draft,
-    failure::{Failure, classify, explain_denial, lacks_room},
+    failure::{Failure, classify, lacks_room},
     fills::Fills,
     output::origin,
     plan::{Directories, Plan, moves_data, needs_secrets},
-    restore::{continuation::Continuation, inputs, snapshot, takeover::Earlier, write::restore},
+    restore::{continuation::Continuation, inputs, snapshot, source, upload},
     snapshots::location::{Setup, TaskDir},
     space::Shortfall,
-    user::{self, io_error},
+    user,
 };
 use crate::data::attempt_dir::{
     DataDir, FILES,
@@ -37,21 +37,18 @@ use crate::data::settings::steps;
 use crate::data::{self, room};
 use crate::system::{account::Account, clock::CLOCK_TICK, space::Space};
 use drigs_client::api::{ErrorKind, blob::ChunkStore};
-use drigs_client::blob::FileTimes;
-use drigs_client::blob::{self, Dir, Extractor, Layer, Limits, Tree};
+use drigs_client::blob::{self, Layer, Tree};
 use drigs_client::{
     rpc::{dialer::Dialer, secret_service::JOB_TOKEN},
     spawn_blocking,
 };
 use drigs_core::model::{
-    Assignment, AttemptId, Bytes, DatasetSource, Downloads, InputTree, JobSpec, Millis, UserName,
+    Assignment, AttemptId, Bytes, DatasetSource, Downloads, InputTree, JobSpec, UserName,
     submit_context::SUBMIT_DIR,
 };
 
 /// Maximum wait for a directory that may be on a hung network file system.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum unpacked size of a job's `--files`, when they are embedded in the job spec as a compressed archive.
-const MAX_INLINE_SIZE: Bytes = Bytes::from_gib(16);
 
 /// The result of downloading everything that an attempt needs before it can start.
 pub struct Staged {
@@ -172,8 +169,14 @@ impl Download {
             plan.cluster = Some(self.client.cluster_id().await.map_err(blob::Error::from)?);
         }
         let mut checkpoint_notices = Vec::new();
-        let earlier =
-            Box::pin(self.find_earlier(&plan, (&stored, &store), &mut checkpoint_notices)).await?;
+        let earlier = Box::pin(source::find_earlier(
+            &self.dir,
+            *attempt,
+            &plan,
+            (&stored, &store),
+            &mut checkpoint_notices,
+        ))
+        .await?;
         let (mut continuation, mut layers) =
             (earlier.as_ref().map(Continuation::of).unwrap_or_default(), Vec::new());
         for tree in stored.checkpoints.iter().filter(|_| earlier.is_none()) {
@@ -183,18 +186,8 @@ impl Download {
                     .context("cannot read the job's checkpoint")?,
             );
         }
-        let source = earlier.as_ref().map(|it| {
-            format!(
-                "continuing from the files of attempt {} on this worker, which last changed {} ago",
-                it.attempt,
-                age(it.changed_at)
-            )
-        });
-        let source = source.or_else(|| {
-            let taken = layers.first().filter(|_| remote.resumable)?.about.taken;
-            let taken = taken.map(|(id, at)| format!(" that attempt {id} took {} ago", age(at)));
-            Some(format!("continuing from the snapshot{}", taken.unwrap_or_default()))
-        });
+        let source =
+            source::describe(earlier.as_ref(), layers.first().filter(|_| remote.resumable));
         if directories.is_private && (remote.resumable || remote.resume_output.is_some()) {
             if earlier.is_none() {
                 continuation =
@@ -258,7 +251,15 @@ impl Download {
         let secrets = secrets.with_context(|| format!("cannot fetch the job's {wanted}"))?;
         let continuation = Arc::new(continuation);
         if earlier.as_ref().is_none_or(|it| it.needs_upload) {
-            Box::pin(self.fetch_files(&draft, owner, &continuation, (&plan, &directories))).await?;
+            let cache = owner.map(|it| (&self.cache, it));
+            Box::pin(upload::fetch(
+                spec,
+                &draft,
+                (&store, cache),
+                &continuation,
+                (&plan, &directories),
+            ))
+            .await?;
             for nodes in inputs::by_task(&stored.inputs) {
                 inputs::fetch(nodes, &plan, &draft, &store).await?;
             }
@@ -280,7 +281,8 @@ impl Download {
             given_at = spawn_blocking(move || own.record_files(discards_output))
                 .await?
                 .with_context(unwritable)?;
-            if continuation.replays(&plan) {
+            let replays = continuation.replays(&plan);
+            if replays && plan.nodes <= 1 {
                 draft.originals.get_or_init(data::own_names::partial);
             }
             let files = draft.target_at(draft.target().files());
@@ -288,7 +290,8 @@ impl Download {
                 .await
                 .context("cannot restore the output files of the earlier attempt")?;
             if plan.checkpoint_dir.is_some() {
-                let restored = self.restore_snapshot(
+                let restored = snapshot::all(
+                    &self.assignment,
                     &layers,
                     (&draft, &results_file, is_new),
                     (&plan, &setup),
@@ -302,7 +305,8 @@ impl Download {
                     let dir = own.path();
                     shares.write(dir)?;
                     let restored_at = given::record_restored(dir, &shares.foreign())?;
-                    if let Some(originals) = own.originals.get().cloned() {
+                    if replays {
+                        let originals = own.originals.get().cloned();
                         Replay::write(
                             dir,
                             &dir.join(FILES),
@@ -343,132 +347,6 @@ impl Download {
             dataset_locks,
             given_at,
         })
-    }
-
-    /// Returns the directory that the attempt takes over, or adds to `notices` why it does not.
-    async fn find_earlier(
-        &self,
-        plan: &Plan,
-        (stored, store): (&Downloads, &Arc<dyn ChunkStore>),
-        notices: &mut Vec<String>,
-    ) -> anyhow::Result<Option<Earlier>> {
-        let (data, attempt, plan) = (self.dir.clone(), self.assignment.attempt, plan.clone());
-        if !plan.is_resumable || plan.nodes > 1 || attempt.is_preparation() {
-            return Ok(None);
-        }
-        let Some(earlier) = spawn_blocking(move || Earlier::find(&data, attempt, &plan)).await?
-        else {
-            return Ok(None);
-        };
-        let id = earlier.attempt;
-        // An attempt in between may have stored a newer state.
-        if let Some(tree) = stored.checkpoints.first().filter(|_| id.number + 1 < attempt.number) {
-            let taken = async {
-                Ok::<_, blob::Error>(
-                    Tree::open(store, tree.root).await?.describe().await?.1.about.taken,
-                )
-            };
-            if taken
-                .await
-                .context("cannot read the job's checkpoint")?
-                .is_none_or(|it| it.0.task == id.task && it.0 > id)
-            {
-                return Ok(None);
-            }
-        }
-        let Some(path) = &earlier.cut else { return Ok(Some(earlier)) };
-        notices.push(format!(
-            "the files of attempt {id} are not used, because `{}` seems unfinished; `drigs cp --attempt {} {}: DIR` copies them",
-            path.to_string_lossy().escape_debug(),
-            id.number,
-            id.task
-        ));
-        Ok(None)
-    }
-
-    /// Restores the snapshot with these `layers`, and returns messages for the job's output. `is_new` is about the checkpoint directory.
-    async fn restore_snapshot(
-        &self,
-        layers: &[Layer],
-        (draft, results_file, is_new): (&Arc<Draft>, &Path, bool),
-        (plan, setup): (&Plan, &Setup),
-        continuation: &Continuation,
-    ) -> anyhow::Result<Vec<String>> {
-        let (Assignment { spec, attempt, .. }, mut notices) = (&self.assignment, Vec::new());
-        let context = "cannot restore the artifacts and results of the earlier attempt";
-        if let Some(path) = plan.working_dir.clone() {
-            let restored = snapshot::artifacts(
-                layers,
-                &draft.target_at(path),
-                &continuation.kept_below(Path::new("")),
-            )
-            .await;
-            match restored.map_err(|error| explain_denial(error, plan)) {
-                // The job can still resume from its checkpoint.
-                Err(blob::Error::Refused(cause)) => notices.push(format!("{context}: {cause}")),
-                result => result.context(context)?,
-            }
-        }
-        if !layers.is_empty() {
-            let (own, file) = (draft.clone(), results_file.to_owned());
-            let target =
-                spawn_blocking(move || own.results_target(&file)).await?.context(context)?;
-            snapshot::results(layers, &target, plan.node).await.context(context)?;
-        }
-        let kept = blob::edits::synced_dir(spec, attempt.task.index)
-            .map(|it| continuation.kept_below(&it))
-            .unwrap_or_default();
-        let target =
-            draft.checkpoint_target(plan.checkpoint_dir.clone().unwrap_or_default(), is_new);
-        let restored = snapshot::checkpoints(layers, &target, &kept, setup.location.as_ref()).await;
-        notices.extend(restored.context("cannot restore the job's checkpoint directory")?);
-        Ok(notices)
-    }
-
-    /// Downloads the files that were submitted with the job, and gives them the times that they had at the submitter, as far as those are
-    /// not in the future here.
-    async fn fetch_files(
-        &self,
-        draft: &Arc<Draft>,
-        owner: Option<&str>,
-        continuation: &Arc<Continuation>,
-        (plan, directories): (&Plan, &Directories),
-    ) -> anyhow::Result<()> {
-        let (spec, store, own) = (&self.assignment.spec, self.store(owner), draft.clone());
-        if let Some(packed) = spec.files.as_ref().and_then(|files| files.packed.clone()) {
-            blob::on_thread(move || unpack(&packed, &own.enter_files()?))
-                .await
-                .context("cannot unpack the job's files")?;
-        }
-        if let Some(files) = spec.remote().files {
-            let (target, cache) =
-                (draft.target_at(draft.target().files()), owner.map(|it| (&self.cache, it)));
-            let fetch = async {
-                restore(Layer::listed(Tree::open(&store, files.root).await?).await?, &target, cache)
-                    .await
-            };
-            fetch.await.context("cannot download the job's files")?;
-        }
-        let times = match spec.remote().file_times {
-            Some(tree) => FileTimes::read(&store, tree)
-                .await
-                .context("cannot download the times of the job's files")?,
-            None => FileTimes::default(),
-        };
-        let (continuation, draft, inputs) =
-            (continuation.clone(), draft.clone(), plan.inputs.clone());
-        let earlier = directories.earlier_path.as_ref().map(PathBuf::from);
-        let date = move || {
-            let mut limited = times.clone();
-            if !limited.0.is_empty() {
-                // The clock of the file system lags behind the system's.
-                limited.limit_to(draft.path().metadata()?.modified()?);
-                given::set_times(draft.path(), &|path| limited.0.get(path).copied())?;
-            }
-            let seen = earlier.clone().unwrap_or_else(|| draft.target().files());
-            continuation.date_upload(draft.path(), (&seen, earlier.is_some()), inputs, times)
-        };
-        spawn_blocking(date).await?.context("cannot set the times of the job's files")
     }
 
     /// Fetches the job's secrets from the controllers, as environment variables. If the job reaches the controllers through a
@@ -580,16 +458,4 @@ async fn read_ahead(
         while pieces.try_next().await?.is_some() {}
     }
     Ok(())
-}
-
-fn age(at: SystemTime) -> Millis {
-    Millis::from_secs(at.elapsed().unwrap_or_default().as_secs())
-}
-
-fn unpack(packed: &[u8], dir: &Dir) -> blob::Result<()> {
-    let limits = Limits::with_size(MAX_INLINE_SIZE.0);
-    let mut archive = zstd::Decoder::new(packed).map_err(io_error("decompress", "--files"))?;
-    let mut extractor = Extractor::new(dir, limits)?.allow_external_links();
-    blob::read_tar_with_times(&mut archive, limits, &mut extractor)?;
-    extractor.finish()
 }

@@ -259,11 +259,10 @@ impl Plan {
     }
 
     /// Whether an attempt that continues from `origin` gets a [replay](crate::data::attempt_dir::given::replay). A new setup is meant for
-    /// the restored files, and the nodes of a gang would repeat the replay's moves for each other.
+    /// the restored files.
     pub fn replays(&self, origin: &Origin) -> bool {
         self.setup.is_some()
             && self.setup == origin.setup
-            && self.nodes <= 1
             && (self.is_resumable || self.checkpoint_dir.is_none())
     }
 

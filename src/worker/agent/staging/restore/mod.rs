@@ -4,5 +4,7 @@ pub mod continuation;
 pub mod inputs;
 pub mod large_files;
 pub mod snapshot;
+pub mod source;
 pub mod takeover;
+pub mod upload;
 pub mod write;

@@ -4,11 +4,18 @@ use std::{
     collections::BTreeSet,
     io::ErrorKind,
     path::{Path, PathBuf},
+    sync::Arc,
     time::SystemTime,
 };
 
+use anyhow::Context as _;
+
+use super::continuation::Continuation;
 use super::write::{Target, restore};
 use crate::agent::staging::user::{self, io_error};
+use crate::agent::staging::{
+    draft::Draft, failure::explain_denial, plan::Plan, snapshots::location::Setup,
+};
 use crate::data::checkpoint_dir::entry::{LATEST, entries};
 use crate::data::checkpoint_dir::formats::Integrity;
 use crate::data::checkpoint_dir::listing::{list, open};
@@ -17,14 +24,49 @@ use crate::data::own_names;
 use drigs_client::blob::{
     self, Content, Dir, Layer, Location, SNAPSHOT_ARTIFACTS, SNAPSHOT_RESULTS, unix_nanos,
 };
-use drigs_core::model::Collect as _;
+use drigs_client::spawn_blocking;
+use drigs_core::model::{Assignment, Collect as _};
 
 /// Maximum length of a message from a layer in the job's output, in characters.
 const MAX_NOTICE_CHARS: usize = 2000;
 
+/// Restores the snapshot with these `layers`, and returns messages for the job's output. `is_new` is about the checkpoint directory.
+pub async fn all(
+    Assignment { spec, attempt, .. }: &Assignment,
+    layers: &[Layer],
+    (draft, results_file, is_new): (&Arc<Draft>, &Path, bool),
+    (plan, setup): (&Plan, &Setup),
+    continuation: &Continuation,
+) -> anyhow::Result<Vec<String>> {
+    let mut notices = Vec::new();
+    let context = "cannot restore the artifacts and results of the earlier attempt";
+    if let Some(path) = plan.working_dir.clone() {
+        let restored =
+            artifacts(layers, &draft.target_at(path), &continuation.kept_below(Path::new("")))
+                .await;
+        match restored.map_err(|error| explain_denial(error, plan)) {
+            // The job can still resume from its checkpoint.
+            Err(blob::Error::Refused(cause)) => notices.push(format!("{context}: {cause}")),
+            result => result.context(context)?,
+        }
+    }
+    if !layers.is_empty() {
+        let (own, file) = (draft.clone(), results_file.to_owned());
+        let target = spawn_blocking(move || own.results_target(&file)).await?.context(context)?;
+        results(layers, &target, plan.node).await.context(context)?;
+    }
+    let kept = blob::edits::synced_dir(spec, attempt.task.index)
+        .map(|it| continuation.kept_below(&it))
+        .unwrap_or_default();
+    let target = draft.checkpoint_target(plan.checkpoint_dir.clone().unwrap_or_default(), is_new);
+    let restored = checkpoints(layers, &target, &kept, setup.location.as_ref()).await;
+    notices.extend(restored.context("cannot restore the job's checkpoint directory")?);
+    Ok(notices)
+}
+
 /// Writes the artifacts of the snapshot with these `layers`, except at the paths that are `kept`. The newer files of a directory that
 /// outlasts attempts stay.
-pub async fn artifacts(
+async fn artifacts(
     layers: &[Layer],
     target: &Target,
     kept: &BTreeSet<PathBuf>,
@@ -59,7 +101,7 @@ async fn without_present(
 }
 
 /// Writes the results file of `node`.
-pub async fn results(layers: &[Layer], target: &Target, node: u32) -> blob::Result<()> {
+async fn results(layers: &[Layer], target: &Target, node: u32) -> blob::Result<()> {
     let Some(own) = layers.iter().find(|it| it.about.node == node) else { return Ok(()) };
     let mut layer = own.select(|it| it.strip_prefix(SNAPSHOT_RESULTS).ok().map(Path::to_owned));
     // A container may run as another user than the worker's.
@@ -68,7 +110,7 @@ pub async fn results(layers: &[Layer], target: &Target, node: u32) -> blob::Resu
 }
 
 /// Writes the checkpoint directory, which the job sees at `location`, except the paths that are `kept`. Returns messages for the job's output.
-pub async fn checkpoints(
+async fn checkpoints(
     layers: &[Layer],
     target: &Target,
     kept: &BTreeSet<PathBuf>,

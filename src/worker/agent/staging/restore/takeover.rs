@@ -103,7 +103,7 @@ impl Earlier {
                 Next::Skip
             });
             open(draft.to_owned())?.rename(FILES, &top, &originals)?;
-            Replay::write(draft, &old.files(), originals, &self.origin, uid)?;
+            Replay::write(draft, &old.files(), Some(originals), &self.origin, uid)?;
         }
         tree::remove(&draft.join(FILES))
     }

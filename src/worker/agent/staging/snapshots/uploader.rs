@@ -1,8 +1,7 @@
-//! Scans an attempt's files, begins the [rounds](super::round), and stores the state in which the job has ended.
+//! Decides when a node takes each snapshot: in a [round](super::round) while its job runs, and the [`last`] one after it.
 
 use std::{
     collections::BTreeMap,
-    path::PathBuf,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -13,21 +12,21 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::link::{Link, Outcome, Round, Step, View};
+use super::last;
+use super::link::{Link, Outcome, Round, Step};
 use super::location::{Setup, TaskDir};
 use super::node::{Node, Seen};
 use super::scanner::{Record, Scanner};
-use crate::agent::staging::capture::copies::Capture;
 use crate::agent::staging::gang::changes::{from_nanos, micros};
 use crate::agent::staging::gang::{combine::Gang, journal::MISSED_RENAMING, observer::Observer};
 use crate::agent::staging::saves::level::{self, Level, Status};
-use crate::agent::staging::saves::signs::{End, Signs};
-use crate::agent::staging::{client::Client, plan::Plan, user};
+use crate::agent::staging::saves::signs::End;
+use crate::agent::staging::{client::Client, plan::Plan};
 use crate::data::attempt_dir::{DataDir, given::GivenFiles};
 use drigs_client::api::blob::{is_full, is_incomplete};
 use drigs_client::blob::{self, Tree};
 use drigs_client::spawn_blocking;
-use drigs_core::model::{BlobHash, BlobKind, Ending, Millis};
+use drigs_core::model::{BlobHash, Ending, Millis};
 
 /// The least pause between two scans. It is also at least [`SCAN_FACTOR`] times the processor time of a scan.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
@@ -164,8 +163,8 @@ impl Uploader {
             }
         }
         // On one node, the last snapshot reuses the chunks that have arrived.
-        let is_replaced =
-            self.node.link.is_none() && self.judge(end).await.is_ok_and(|it| it.0.is_whole);
+        let is_replaced = self.node.link.is_none()
+            && last::judge(&self.node, end).await.is_ok_and(|it| it.0.is_whole);
         let limit = if is_replaced { Duration::ZERO } else { *self.node.client.retry_for.borrow() };
         let sent = match &mut self.upload {
             Some(upload) => timeout(limit, &mut upload.2).await.ok().and_then(Result::ok),
@@ -173,7 +172,7 @@ impl Uploader {
         };
         self.conclude(sent.unwrap_or(Ok(Outcome::Unchanged))).await;
         for _ in 1..MAX_LAST_TRIES {
-            match Box::pin(self.store_last(end, outcome)).await {
+            match Box::pin(last::store(&self.node, end, outcome)).await {
                 Err(blob::Error::Store(error)) if is_full(&error) || is_incomplete(&error) => {
                     self.forget_chunks(is_full(&error))
                 }
@@ -181,14 +180,14 @@ impl Uploader {
                 result => return result,
             }
         }
-        Box::pin(self.store_last(end, outcome)).await
+        Box::pin(last::store(&self.node, end, outcome)).await
     }
 
     /// Replaces the last snapshot of a successful job by one without the artifacts, to make room for those.
     pub async fn drop_artifacts(&mut self, outcome: &mut Ending) -> blob::Result<()> {
         let node = self.node.clone();
         let _ = spawn_blocking(move || node.scanner.lock().plan.artifacts.clear()).await;
-        Box::pin(self.store_last(End::Succeeded, outcome)).await
+        Box::pin(last::store(&self.node, End::Succeeded, outcome)).await
     }
 
     /// Releases the attempt's [`TaskDir`].
@@ -381,108 +380,6 @@ impl Uploader {
                         "cannot store a snapshot, so the previous one stays: {error}"
                     ));
                 }
-            }
-        }
-    }
-
-    /// Looks at the files of a job that has exited. Returns them with the node's status, and a file whose save was cut short.
-    async fn judge(&self, end: End) -> blob::Result<(Status, Seen, Option<PathBuf>)> {
-        let marker = self.node.dir.stop_marker();
-        let signalled =
-            spawn_blocking(move || marker.metadata().and_then(|it| it.modified()).map(micros))
-                .await
-                .ok()
-                .and_then(Result::ok);
-        let judge = move |node: &Node, seen: Seen, _| {
-            let is_in_setup = node.scanner.lock().uploaded.is_in_setup();
-            let mut record = node.record.lock();
-            record.watch.observe(&seen.look, false);
-            // The exit status may be that of a wrapper, which the signal has killed.
-            let has_saved = signalled.is_some_and(|at| {
-                record.watch.fresh().any(|it| it.written_at > at && !it.is_restless())
-            });
-            let end = if has_saved && matches!(end, End::Killed(_)) { End::Stopped } else { end };
-            let cut =
-                Signs { watch: &record.watch, look: &seen.look, is_first_node: node.index == 0 }
-                    .cut_short(end)
-                    .map(PathBuf::from);
-            (record.has_ended, record.cut) = (true, cut.clone().map(PathBuf::into));
-            let mut status = node.status(&record, &seen, cut.is_none() && !is_in_setup);
-            (status.has_succeeded, status.is_dirty) =
-                (end == End::Succeeded, status.is_dirty || record.has_stored);
-            Ok((status, seen, cut))
-        };
-        let (judged, node) = (self.node.look(false, judge).await, self.node.clone());
-        let _ = spawn_blocking(move || node.record.lock().write(&node.dir)).await;
-        judged
-    }
-
-    async fn store_last(&mut self, end: End, outcome: &mut Ending) -> blob::Result<()> {
-        let ((status, mut seen, cut), node) = (self.judge(end).await?, self.node.clone());
-        let unfinished = |what: String| {
-            node.notice(&format!("the last changes are not in the snapshot, because {what}"))
-        };
-        if let Some(path) = &cut {
-            unfinished(format!(
-                "the save of `{}` seems unfinished",
-                path.to_string_lossy().escape_debug()
-            ));
-        }
-        if !status.is_whole {
-            seen.look.listing.clear();
-        }
-        outcome.has_newer_files = status.is_whole && status.is_dirty;
-        if node.link.is_none() && !outcome.has_newer_files {
-            return Ok(());
-        }
-        let (own, account) = (node.clone(), node.scanner.lock().plan.account.clone());
-        let prepare = move || {
-            let mut capture = Capture::default();
-            let omission = own.prepare(&mut capture, &seen.look);
-            Ok((capture, Arc::new(seen), omission))
-        };
-        let (capture, seen, omission) = user::run(account.as_ref(), prepare).await?;
-        let is_whole = status.is_whole;
-        outcome.has_newer_files = is_whole;
-        let root = node.upload(capture, seen, (status, omission), None).await?;
-        let Some(mut view) = node.link.as_ref().map(|it| View::clone(&it.view.borrow())) else {
-            node.client.commit(BlobKind::Checkpoint, root, true).await?;
-            outcome.has_newer_files = false;
-            return Ok(());
-        };
-        node.client.commit_part(BlobKind::Checkpoint, root).await?;
-        let mut tried = None;
-        loop {
-            view.update(&node.client, Bytes::new()).await?;
-            let sequence = view.board.snapshot_sequence;
-            // A former leader may lack the part.
-            if view
-                .board
-                .peers
-                .get(self.node.index)
-                .is_none_or(|it| it.checkpoint_part != Some(root))
-            {
-                tokio::time::sleep(SCAN_INTERVAL / 20).await;
-                continue;
-            }
-            // The last node to end commits the files of all.
-            let Some(roots) =
-                view.board.peers.iter().map(|it| it.checkpoint_part).collect::<Option<Vec<_>>>()
-            else {
-                return Ok(());
-            };
-            if let Some((_, error)) = tried.take_if(|it: &mut (u64, _)| it.0 == sequence) {
-                return Err(error);
-            }
-            match node.commit(&view, &roots, true).await {
-                Ok((_, late)) => {
-                    late.filter(|_| is_whole).iter().for_each(|it| {
-                        unfinished(format!("node {it} had not finished the newest save"))
-                    });
-                    outcome.has_newer_files = false;
-                    return Ok(());
-                }
-                Err(error) => tried = Some((sequence, error)),
             }
         }
     }

@@ -2,6 +2,8 @@
 //!
 //! A snapshot lacks what the setup has made, so the setup runs again. Its process first hides the restored files, and brings back the
 //! given files that the job has changed. After the command, it repeats the job's changes.
+//!
+//! The nodes of a gang would repeat those moves for each other. So their setup runs *in place*, and must not change a restored file.
 
 use std::{
     collections::BTreeSet,
@@ -28,11 +30,12 @@ const FILE: &str = "replay.json";
 /// Paths are relative to the working directory.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Replay {
-    /// A temporary directory with the given versions of what the job has changed or deleted, if there are any.
-    originals: String,
+    /// A temporary directory with the given versions of what the job has changed or deleted, if there are any. It is `None`
+    /// for a setup that runs in place.
+    originals: Option<String>,
     /// A temporary directory for the `restored` paths, each of which includes all below it.
     hidden: String,
-    restored: Vec<OsString>,
+    restored: BTreeSet<OsString>,
     deleted: Vec<OsString>,
     /// The latest time for a file that the setup makes. A later one would make the job's results look outdated.
     latest: Option<SystemTime>,
@@ -43,15 +46,16 @@ impl Replay {
     pub fn write(
         dir: &Path,
         files: &Path,
-        originals: String,
+        originals: Option<String>,
         origin: &Origin,
         uid: Option<u32>,
     ) -> io::Result<()> {
-        let (given, mut restored) = (GivenFiles::read(&AttemptDir::at(dir.to_owned())), Vec::new());
+        let (given, mut restored) =
+            (GivenFiles::read(&AttemptDir::at(dir.to_owned())), BTreeSet::new());
         walk(files, &BTreeSet::new(), &mut |it| match (given.source(it), it.path) {
             (Source::Given, _) => Next::Enter,
             (Source::Restored, Some(path)) => {
-                restored.push(path.into());
+                restored.insert(path.into());
                 Next::Skip
             }
             (Source::Restored | Source::Command, _) => Next::Skip,
@@ -78,7 +82,10 @@ impl Replay {
             read => serde_json::from_slice(&read?)?,
         };
         let top = dir.join(FILES);
-        let (originals, hidden) = (top.join(&replay.originals), top.join(&replay.hidden));
+        let Some(originals) = replay.originals.as_ref().map(|it| top.join(it)) else {
+            return Ok(Some(replay));
+        };
+        let hidden = top.join(&replay.hidden);
         for path in &replay.restored {
             move_over(&top.join(path), &hidden.join(path))?;
         }
@@ -86,6 +93,21 @@ impl Replay {
             move_into(&originals, &top).and_then(|()| tree::remove(&originals))?;
         }
         Ok(Some(replay))
+    }
+
+    /// Fails if a setup that runs in place has `changed` a restored file. Python makes its bytecode again as needed.
+    pub(super) fn check<'a>(&self, mut changed: impl Iterator<Item = &'a Path>) -> io::Result<()> {
+        let is_restored = |path: &&Path| {
+            path.ancestors().any(|it| self.restored.contains(it.as_os_str()))
+                && !path.iter().any(|it| it == "__pycache__")
+        };
+        let Some(path) = changed.find(is_restored).filter(|_| self.originals.is_none()) else {
+            return Ok(());
+        };
+        Err(io::Error::other(format!(
+            "it has changed `{}`. On several nodes it must leave existing files alone, so give `drigs rerun --resume` another --setup",
+            path.to_string_lossy().escape_debug()
+        )))
     }
 
     /// Moves the modification times of the files in `made` back to `latest`, if they are later.
@@ -101,7 +123,9 @@ impl Replay {
     pub(super) fn end(self, dir: &Path) -> io::Result<()> {
         let top = dir.join(FILES);
         for path in self.deleted.iter().map(|it| top.join(it)) {
-            path.symlink_metadata().map_or(Ok(()), |_| tree::remove(&path))?;
+            if path.symlink_metadata().is_ok_and(|it| self.originals.is_some() || !it.is_dir()) {
+                tree::remove(&path)?;
+            }
         }
         let hidden = top.join(self.hidden);
         if hidden.exists() {

@@ -121,12 +121,16 @@ impl<'a> Recorder<'a> {
     pub fn around<T>(&mut self, command: impl FnOnce() -> T) -> io::Result<T> {
         self.look(0);
         let replay = Replay::begin(self.dir)?;
-        replay.iter().for_each(|_| self.skip());
+        let before = replay.as_ref().map(|_| {
+            self.skip();
+            self.seen.clone()
+        });
         let (first, result) = (self.changes.len(), command());
         self.look(BY_COMMAND);
-        if let Some(replay) = replay {
-            replay
-                .backdate(self.dir, &self.changes[first..].iter().map(|it| &*it.path).into_set())?;
+        if let Some((replay, before)) = replay.zip(before) {
+            let changed = self.changes[first..].iter().map(|it| &*it.path);
+            replay.check(changed.clone().filter(|it| before.contains_key(*it)))?;
+            replay.backdate(self.dir, &changed.into_set())?;
             self.look(BY_COMMAND);
             replay.end(self.dir)?;
             self.skip();
