@@ -3,9 +3,13 @@
 import contextlib
 import sqlite3
 import tempfile
+import threading
 from pathlib import Path
 
 from .program import BURST, Writer, counted_steps, read_files
+
+# The steps must be repeated faster than the programs make them. Threads that take turns at each system call are too slow, and so is a disk.
+ONE_AT_A_TIME, MEMORY = threading.Lock(), "/dev/shm"
 
 
 class RunByHand(contextlib.ExitStack):
@@ -13,7 +17,7 @@ class RunByHand(contextlib.ExitStack):
 
     def __init__(self, seed, nodes):
         super().__init__()
-        self.dir = self.enter_context(tempfile.TemporaryDirectory())
+        self.dir = self.enter_context(tempfile.TemporaryDirectory(dir=MEMORY))
         self.writers = [self.enter_context(contextlib.closing(Writer(self.dir, seed, it))) for it in range(nodes)]
         # The states of the directory while the counters said `counted`, in their order.
         self.counted, self.states = -1, []
@@ -24,8 +28,9 @@ class RunByHand(contextlib.ExitStack):
         assert step >= self.counted, f"{what} went back to step {step} from step {self.counted}"
         assert last_step in (None, step), f"{what} is at step {step}, but the program ended at step {last_step}"
         if step > self.counted:
-            for it in range(self.counted + 2, step + 1):
-                list(self._step(it))
+            with ONE_AT_A_TIME:
+                for it in range(self.counted + 2, step + 1):
+                    list(self._step(it))
             self.counted, self.states = step, [self._state(), *(self._state() for _ in self._step(step + 1))][:-1]
         states = self.states if last_step is None else self.states[:1]
         wrong = min((differences(found, it) for it in states), key=len)

@@ -25,7 +25,7 @@ from histories.lab import HTTP, LABS, chosen_seeds
 from . import program
 from .by_hand import RunByHand
 
-# The test repeats every step of every program by hand, and would fall behind more of them.
+# More programs at once would overload two cores.
 HISTORIES_PER_LAB, MACHINES = 10, 3
 # Jobs on one node run on the machine with this label, so one loss hits all jobs.
 DOOMED = "doomed=yes"
