@@ -329,6 +329,26 @@ fn every_wait_is_bounded() {
     }
 }
 
+#[test]
+fn a_trainers_checkpoint_is_cut_short_without_its_last_file_however_long_ago_it_began() {
+    for (files, is_cut) in [
+        ("checkpoint-2/config.json", true),
+        ("checkpoint-9/trainer_state.json checkpoint-10/model.bin", true),
+        ("checkpoint-9/trainer_state.json checkpoint-10/trainer_state.json", false),
+        // The older one is being deleted.
+        ("checkpoint-9/model.bin checkpoint-10/trainer_state.json", false),
+        ("checkpoint-9/trainer_state.json checkpoint-best/model.bin", false),
+        ("a/checkpoint-9/trainer_state.json b/checkpoint-10/model.bin", false),
+        ("checkpoint-9/model.bin checkpoint-10/model.bin", false),
+    ] {
+        let root = tempfile::tempdir().unwrap();
+        files.split(' ').for_each(|it| write(root.path(), it, "{}"));
+        let signs =
+            Signs { watch: &Watch::default(), look: &look_at(root.path()), is_first_node: true };
+        assert_eq!(signs.cut_short(End::Killed(0)).is_some(), is_cut, "{files}");
+    }
+}
+
 /// The nodes of a gang need a moment at which none waits.
 #[test]
 fn a_program_that_rewrites_its_files_in_turn_stops_delaying_the_snapshot() {

@@ -6,7 +6,7 @@ use super::watch::{QUIET, Slot, Watch};
 use crate::agent::staging::capture::{copies::LARGE, look::Look};
 use crate::agent::staging::gang::changes::{Micros, SECOND, from_nanos};
 use crate::data::checkpoint_dir::entry::{LATEST, entry_of, read_pointer};
-use crate::data::checkpoint_dir::formats::{self, Integrity};
+use crate::data::checkpoint_dir::formats::{self, Integrity, TRAINER_STATE};
 use crate::data::checkpoint_dir::listing::below;
 use crate::data::checkpoint_dir::names::{has_extension, is_weights, series, step};
 use crate::data::symptom::{self, Symptom};
@@ -135,7 +135,7 @@ impl<'a> Signs<'a> {
                 .or_else(|| self.deleted(at?).filter(|_| !matches!(end, End::Failed(_))))
         };
         let slot = self.watch.fresh().find(is_cut).or_else(missing).map(Slot::path);
-        slot.or_else(|| self.empty_checkpoint())
+        slot.or_else(|| self.begun_checkpoint())
             .or_else(|| self.torn().filter(|_| end == End::Rebooted))
     }
 
@@ -146,7 +146,7 @@ impl<'a> Signs<'a> {
                 || self.awaits_pointer(it.path()).unwrap_or(false)
         };
         let slot = self.watch.fresh().find(is_unfinished).or_else(|| self.deleted(now));
-        slot.map(Slot::path).or_else(|| self.empty_checkpoint())
+        slot.map(Slot::path).or_else(|| self.begun_checkpoint())
     }
 
     fn wait(&self) -> Micros {
@@ -209,15 +209,25 @@ impl<'a> Signs<'a> {
         Some(series(&named) == series(name) && step(&named) < step(name))
     }
 
-    fn empty_checkpoint(&self) -> Option<&'a Path> {
+    /// Returns a new checkpoint of Hugging Face's `Trainer` that has only its first files. Older ones show that `Trainer` writes it.
+    fn begun_checkpoint(&self) -> Option<&'a Path> {
         let listing = &self.look.listing;
-        let mut new = listing
-            .iter()
-            .filter(|it| it.1.is_dir() && from_nanos(it.1.changed) > self.watch.stored_at)
-            .map(|it| it.0.as_path());
-        new.find(|it| {
-            self.is_first_node && formats::is_trainers(it) && below(listing, it).nth(1).is_none()
-        })
+        let all = listing.iter().filter(|it| it.1.is_dir() && formats::is_trainers(it.0));
+        let has = |dir: &Path, name| listing.contains_key(&dir.join(name));
+        let number = |dir: &Path| step(&dir.file_name()?.to_string_lossy());
+        let is_begun = |dir: &&Path| {
+            let others = all.clone().map(|it| it.0).filter(|it| it.parent() == dir.parent());
+            let newest =
+                others.filter(|it| has(it, TRAINER_STATE)).filter_map(|it| number(it)).max();
+            let mut files = below(listing, dir).skip(1).peekable();
+            files.peek().is_none()
+                || (newest.is_some() && number(dir) > newest)
+                || (has(dir, "config.json")
+                    && !has(dir, TRAINER_STATE)
+                    && !files.any(|it| is_weights(it.0)))
+        };
+        let new = all.clone().filter(|it| from_nanos(it.1.changed) > self.watch.stored_at);
+        new.map(|it| it.0.as_path()).filter(|_| self.is_first_node).find(is_begun)
     }
 
     /// Returns a file that a power cut may have left empty or truncated.
