@@ -255,7 +255,8 @@ impl Download {
             Box::pin(upload::fetch(
                 spec,
                 &draft,
-                (&store, cache),
+                &store,
+                cache,
                 &continuation,
                 (&plan, &directories),
             ))

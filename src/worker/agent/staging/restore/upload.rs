@@ -21,7 +21,8 @@ const MAX_INLINE_SIZE: Bytes = Bytes::from_gib(16);
 pub async fn fetch(
     spec: &JobSpec,
     draft: &Arc<Draft>,
-    (store, cache): (&Arc<dyn ChunkStore>, Option<(&Arc<Cache>, &str)>),
+    store: &Arc<dyn ChunkStore>,
+    cache: Option<(&Arc<Cache>, &str)>,
     continuation: &Arc<Continuation>,
     (plan, directories): (&Plan, &Directories),
 ) -> anyhow::Result<()> {
