@@ -20,7 +20,7 @@ class CheckpointTest(ClusterTest):
 
     def add_worker(self, *args):
         env = {"DRIGS_LOG": "info,drigs_worker::agent::staging=debug"}
-        return self.cluster.add_worker(["--label", f"test={self._testMethodName}", *args], env=env)
+        return self.cluster.add_worker(["--label", f"test={self._testMethodName}", *args], env=env, inbound=True)
 
     def submit(self, *args):
         return self.cluster.submit("--checkpoint-sync", "-l", f"test={self._testMethodName}", *args)
