@@ -209,7 +209,8 @@ impl<'a> Signs<'a> {
         Some(series(&named) == series(name) && step(&named) < step(name))
     }
 
-    /// Returns a new checkpoint of Hugging Face's `Trainer` that has only its first files. Older ones show that `Trainer` writes it.
+    /// Returns a new checkpoint of Hugging Face's `Trainer` that is only partly written. A directory without `trainer_state.json` counts
+    /// if it is empty, has a configuration but no weights, or has a higher step than the complete checkpoints beside it.
     fn begun_checkpoint(&self) -> Option<&'a Path> {
         let listing = &self.look.listing;
         let all = listing.iter().filter(|it| it.1.is_dir() && formats::is_trainers(it.0));

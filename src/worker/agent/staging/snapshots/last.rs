@@ -46,7 +46,7 @@ pub async fn judge(node: &Arc<Node>, end: End) -> blob::Result<(Status, Seen, Op
     judged
 }
 
-/// Stores the files of a job that has exited, unless a save was cut short. The last node of a gang to end commits those of all.
+/// Stores the files of a job that has exited, unless a save was cut short. In a gang, the node that ends last commits the snapshot.
 pub async fn store(node: &Arc<Node>, end: End, outcome: &mut Ending) -> blob::Result<()> {
     let (status, mut seen, cut) = judge(node, end).await?;
     let unfinished = |what: String| {

@@ -3,7 +3,8 @@
 //! A snapshot lacks what the setup has made, so the setup runs again. Its process first hides the restored files, and brings back the
 //! given files that the job has changed. After the command, it repeats the job's changes.
 //!
-//! The nodes of a gang would repeat those moves for each other. So their setup runs *in place*, and must not change a restored file.
+//! A gang's snapshots apply each node's directory renames to all nodes, so hiding files there would lose other nodes' files. A gang's
+//! setup therefore runs *in place*: it sees the restored files, and must not change them.
 
 use std::{
     collections::BTreeSet,
@@ -30,8 +31,8 @@ const FILE: &str = "replay.json";
 /// Paths are relative to the working directory.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Replay {
-    /// A temporary directory with the given versions of what the job has changed or deleted, if there are any. It is `None`
-    /// for a setup that runs in place.
+    /// A temporary directory with the original versions of the uploaded files and inputs that the job has changed or deleted.
+    /// It is `None` for a setup that runs in place.
     originals: Option<String>,
     /// A temporary directory for the `restored` paths, each of which includes all below it.
     hidden: String,
@@ -95,7 +96,7 @@ impl Replay {
         Ok(Some(replay))
     }
 
-    /// Fails if a setup that runs in place has `changed` a restored file. Python makes its bytecode again as needed.
+    /// Fails if a setup that runs in place has `changed` a restored file. `__pycache__` is exempt, because it is only a cache.
     pub(super) fn check<'a>(&self, mut changed: impl Iterator<Item = &'a Path>) -> io::Result<()> {
         let is_restored = |path: &&Path| {
             path.ancestors().any(|it| self.restored.contains(it.as_os_str()))
