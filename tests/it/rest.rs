@@ -364,6 +364,7 @@ fn queue_limits_and_job_settings_can_be_changed() {
     assert_eq!(call(&lab, 1, "POST", "/v1/jobs/1/cancel", "").status, 200);
     assert_eq!(call(&lab, 1, "POST", "/v1/jobs/1/requeue?status=FAILED", "").status, 409);
     assert_eq!(call(&lab, 1, "DELETE", "/v1/queues/lab", "").status, 204);
+    assert_eq!(call(&lab, 1, "DELETE", "/v1/queues/lab", "").status, 404);
 }
 
 #[track_caller]

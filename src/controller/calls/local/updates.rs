@@ -1,10 +1,10 @@
 //! Validates and proposes job updates and the deletion of queues.
 
 use crate::calls::replica::{Replica, invalid};
-use drigs_client::api::{ApiError, UpdateRequest, Updated};
+use drigs_client::api::{ApiError, ErrorKind, UpdateRequest, Updated};
 use drigs_core::model::{Attempt, JobSpec, Part, QueueName, WorkerName, check_queue, is_default};
 use drigs_core::scheduler;
-use drigs_core::state::{Command, State};
+use drigs_core::state::{Command, Rejection, State};
 
 /// Maximum number of unknown worker names that a warning lists.
 const MAX_NAMES: usize = 5;
@@ -45,7 +45,15 @@ pub(super) async fn update_job(
 
 pub(super) async fn delete_queue(replica: &Replica, name: String) -> Result<(), ApiError> {
     check_queue(&name).map_err(invalid)?;
-    replica.propose(Command::DeleteQueue { name: QueueName::new(name) }).await.map(drop)
+    let name = QueueName::new(name);
+    // In a job, an unknown queue is an invalid value. Here it is the missing resource.
+    let unknown = Rejection::UnknownQueue(name.clone()).to_string();
+    match replica.propose(Command::DeleteQueue { name }).await {
+        Err(error) if error.message == unknown => {
+            Err(ApiError { kind: ErrorKind::NotFound, ..error })
+        }
+        result => result.map(drop),
+    }
 }
 
 /// Returns a warning if `--exclude` names workers that do not exist, which are probably misspelled.
