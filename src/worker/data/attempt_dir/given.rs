@@ -3,38 +3,35 @@
 //! A *given* file came with the job's upload, inputs or datasets, or its setup made it. A *restored* file was left by an earlier
 //! attempt. In doubt, such as with a damaged record, a file is neither.
 
+mod entries;
+pub mod recorder;
 pub mod replay;
 pub mod setup;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ffi::{CStr, OsStr, OsString},
+    ffi::OsString,
     fs::{self, File},
     io::{self, Write as _},
-    os::{fd::BorrowedFd, unix::ffi::OsStrExt as _},
+    os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
-use rustix::fs::{
-    AtFlags, FileType, Stat, Timespec, Timestamps, UTIME_OMIT, fstat, readlinkat, utimensat,
+use self::entries::{
+    DELETED, DIRECTORY, Entry, RESTORED, decode_entries, encode_entries, file_identity, identity,
 };
-
+pub use self::entries::{Found, set_times, walk};
 use self::setup::SetupFiles;
 use super::{AttemptDir, files::FILES};
 use crate::data::checkpoint_dir::listing::{Listing, Version};
-use crate::data::own_names;
 use crate::system::files::create_private;
-use crate::system::tree::{self, Next};
+use crate::system::tree::Next;
 use drigs_client::blob::Dir;
-use drigs_core::model::{BlobHash, Collect as _};
+use drigs_core::model::Collect as _;
 
 /// Name of the record. It is changed only in place, because that needs no space and keeps the age of the attempt's directory.
 const RECORD: &str = "given-files";
-const MAX_PATH_BYTES: usize = 4095;
-const RESTORED: u8 = 1;
-const DIRECTORY: u8 = 2;
-const DELETED: u8 = 4;
 
 #[derive(Clone, Debug, Default)]
 pub struct GivenFiles {
@@ -50,31 +47,12 @@ pub struct GivenFiles {
     restored: BTreeSet<PathBuf>,
 }
 
-#[derive(Clone, Debug)]
-struct Entry {
-    flags: u8,
-    identity: u64,
-    path: PathBuf,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
     Given,
     Restored,
     /// The attempt's command has written it.
     Command,
-}
-
-/// A regular file, directory or symbolic link during a [`walk`].
-pub struct Found<'a> {
-    pub parent: BorrowedFd<'a>,
-    pub name: &'a CStr,
-    pub stat: &'a Stat,
-    pub kind: FileType,
-    /// `None` if it is too long for a transfer.
-    pub path: Option<&'a Path>,
-    /// Whether its inode, or that of a directory above it, is among those that the walk was told to mark.
-    pub is_marked: bool,
 }
 
 /// Records the working directory of the attempt's directory `dir` as given. Returns [`GivenFiles::given_at`]. Until the clock of the
@@ -97,24 +75,6 @@ pub fn record_restored(dir: &Path, foreign: &BTreeSet<PathBuf>) -> io::Result<Du
     let restored_at = std::mem::replace(&mut given.given_at, given_at);
     let _ = fs::remove_file(dir.join(RECORD));
     create_private(&dir.join(RECORD))?.write_all(&given.encode()).map(|()| restored_at)
-}
-
-/// Sets the modification time of each regular file in the working directory of `dir` for which `time` has one.
-pub fn set_times(dir: &Path, time: &dyn Fn(&Path) -> Option<SystemTime>) -> io::Result<()> {
-    let mut result = Ok(());
-    walk(&dir.join(FILES), &BTreeSet::new(), &mut |it| {
-        if let Some(at) = it.path.filter(|_| it.kind.is_file()).and_then(time).map(unix_time) {
-            let last_modification =
-                Timespec { tv_sec: at.as_secs() as _, tv_nsec: at.subsec_nanos().into() };
-            let times = Timestamps {
-                last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
-                last_modification,
-            };
-            result = result.and(utimensat(it.parent, it.name, &times, AtFlags::SYMLINK_NOFOLLOW));
-        }
-        Next::Enter
-    });
-    Ok(result?)
 }
 
 impl GivenFiles {
@@ -330,112 +290,4 @@ impl GivenFiles {
             entries,
         })
     }
-}
-
-impl Found<'_> {
-    /// The Unix time of its last change, which a job cannot set.
-    pub fn changed_at(&self) -> Duration {
-        stat_time(self.stat.st_ctime, self.stat.st_ctime_nsec)
-    }
-
-    fn is_temporary(&self) -> bool {
-        let name = self.name.to_bytes();
-        name.starts_with(b".") && own_names::is_temporary(OsStr::from_bytes(name))
-    }
-
-    fn modified_at(&self) -> Duration {
-        stat_time(self.stat.st_mtime, self.stat.st_mtime_nsec)
-    }
-
-    fn link_target(&self) -> PathBuf {
-        let target = readlinkat(self.parent, self.name, Vec::new()).unwrap_or_default();
-        OsStr::from_bytes(target.as_bytes()).into()
-    }
-
-    /// Returns a hash that changes with the path, with a link's target, and with a file's inode, size and times.
-    fn identity(&self, path: &Path) -> u64 {
-        match self.kind {
-            FileType::Directory => identity(path, &[]),
-            FileType::Symlink => identity(path, self.link_target().as_os_str().as_bytes()),
-            _ => file_identity(
-                path,
-                self.stat.st_ino,
-                self.stat.st_size.unsigned_abs(),
-                [self.modified_at(), self.changed_at()],
-            ),
-        }
-    }
-}
-
-/// Visits the files, directories and links below `root`, parents first. Returns whether all directories could be read.
-pub fn walk(
-    root: &Path,
-    marked: &BTreeSet<u64>,
-    visit: &mut dyn FnMut(&Found<'_>) -> Next,
-) -> bool {
-    // For each directory's inode: its path, and whether it is marked.
-    let (mut dirs, mut is_complete) = (BTreeMap::<u64, (Option<PathBuf>, bool)>::new(), true);
-    let walked = tree::walk(root, &mut |parent, name, stat| {
-        let above = fstat(parent).map_or(0, |it| it.st_ino);
-        let (dir, is_marked) =
-            dirs.entry(above).or_insert_with(|| (Some(PathBuf::new()), marked.contains(&above)));
-        let path = dir.as_ref().map(|it| it.join(OsStr::from_bytes(name.to_bytes())));
-        let path = path.filter(|it| it.as_os_str().len() <= MAX_PATH_BYTES);
-        let (is_marked, kind) =
-            (*is_marked || marked.contains(&stat.st_ino), FileType::from_raw_mode(stat.st_mode));
-        if !(kind.is_dir() || kind.is_file() || kind.is_symlink()) {
-            return Next::Skip;
-        }
-        let next = visit(&Found { parent, name, stat, kind, path: path.as_deref(), is_marked });
-        if kind.is_dir() {
-            dirs.insert(stat.st_ino, (path, is_marked));
-            is_complete &= stat.st_mode & 0o500 == 0o500;
-        }
-        next
-    });
-    walked.is_ok() && is_complete
-}
-
-fn encode_entries(entries: &[Entry]) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    for Entry { flags, identity, path } in entries {
-        bytes.push(*flags);
-        bytes.extend(identity.to_le_bytes());
-        bytes.extend(path.as_os_str().as_bytes());
-        bytes.push(0);
-    }
-    bytes
-}
-
-fn decode_entries(mut rest: &[u8]) -> Option<Vec<Entry>> {
-    let mut entries = Vec::new();
-    while let Some((&flags, after)) = rest.split_first() {
-        let (identity, after) = after.split_first_chunk()?;
-        let name = CStr::from_bytes_until_nul(after).ok().filter(|it| !it.is_empty())?.to_bytes();
-        let (identity, path) = (u64::from_le_bytes(*identity), OsStr::from_bytes(name).into());
-        entries.push(Entry { flags, identity, path });
-        rest = &after[name.len() + 1..];
-    }
-    Some(entries)
-}
-
-fn file_identity(path: &Path, inode: u64, size: u64, times: [Duration; 2]) -> u64 {
-    let [modified, changed] = times.map(|it| it.as_nanos());
-    identity(
-        path,
-        [inode.into(), size.into(), modified, changed].map(u128::to_le_bytes).as_flattened(),
-    )
-}
-
-fn identity(path: &Path, rest: &[u8]) -> u64 {
-    let hash = BlobHash::of(&[path.as_os_str().as_bytes(), &[0], rest].concat());
-    u64::from_le_bytes(hash.0.as_chunks().0[0])
-}
-
-fn unix_time(at: SystemTime) -> Duration {
-    at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
-}
-
-fn stat_time(seconds: i64, nanos: impl TryInto<u32>) -> Duration {
-    Duration::new(seconds.max(0).unsigned_abs(), nanos.try_into().unwrap_or(0))
 }

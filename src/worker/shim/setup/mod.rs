@@ -27,7 +27,7 @@ use self::{
     helper::Helper,
 };
 use crate::data::attempt_dir::{
-    AttemptDir, Ended, Exit, Launch, allow_traversal, create_owned_dir, given::setup::Recorder,
+    AttemptDir, Ended, Exit, Launch, allow_traversal, create_owned_dir, given::recorder::Recorder,
 };
 use crate::data::settings::setup::{JobDirs, SETUP_DONE, SETUP_LOCK, Setup};
 use crate::data::{cache, compile_caches::Slot, results};
