@@ -11,6 +11,7 @@ mod settings;
 mod shutdown;
 mod watchdog;
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::{collections::BTreeMap, fs, path::Path};
 
 use drigs_core::model::{AttemptId, EndReason, JobId, Millis, TaskId};
@@ -35,7 +36,10 @@ fn attempt(job: u64) -> AttemptId {
 }
 
 fn launch(job: u64, argv: &[&str]) -> Launch {
-    let nonce = format!("{}-{job}-{}", std::process::id(), BootTime::now().0);
+    // Tests with the same job can begin in the same millisecond.
+    static LAUNCHES: AtomicU64 = AtomicU64::new(0);
+    let number = LAUNCHES.fetch_add(1, Ordering::Relaxed);
+    let nonce = format!("{}-{number}-{}", std::process::id(), BootTime::now().0);
     let env = BTreeMap::from([
         ("PATH".to_owned(), "/usr/bin:/bin".to_owned()),
         ("DRIGS_ATTEMPT_NONCE".to_owned(), nonce.clone()),
