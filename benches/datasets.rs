@@ -175,7 +175,8 @@ fn cluster() -> State {
     }
     for number in 0..DATASETS {
         let (name, source) = (format!("d{number}"), DatasetSource::Command("fill".into()));
-        let dataset = NewDataset { name, source, shared: false, key: "key".into() };
+        let dataset =
+            NewDataset { name, source, shared: false, key: "key".into(), contents: String::new() };
         let change = DatasetChange::Create { owner: "ann".into(), dataset, gc_epoch: None };
         apply(&mut state, Command::ChangeDatasets(change));
     }

@@ -18,7 +18,7 @@ pub fn job_file(input: &[u8]) {
 pub fn script_directives(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
     let script = spec::read_script("job.sh", &text, &[], &|_| None);
-    script.map(|script| script.draft).into_iter().chain(slurm::draft(&text)).for_each(finish);
+    script.map(|script| script.draft).into_iter().for_each(finish);
 }
 
 /// Reads `#SBATCH` lines as `sbatch` does.

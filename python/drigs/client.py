@@ -126,8 +126,9 @@ class Client:
         `extra` holds other keys of a job file: `{"retry": 3, "depends_on": "afterok:12"}`. With `strict`, what no worker could run
         is refused rather than left waiting. Submissions with the same `idempotency_key` are one job.
 
-        The job gets this process's umask and its venv or conda environment. `export="NONE"` leaves the environment out, and
-        `export="ALL"` passes all variables. From macOS and Windows, it gets none of these, and not the current directory either.
+        The job gets this process's umask, its venv or conda environment, and its variables, except credentials and settings of this
+        machine. `export="NONE"` gives it only the umask, and `export="ALL"` passes all variables. From macOS and Windows, it gets only
+        the variables, and not the current directory. `extra={"empty_dir": True}` is `--empty-dir`.
 
         `files`, `artifacts`, `results`, `inputs`, `secrets`, `service` and `port` work like the flags of `drigs submit`. `files` also takes
         the result of `upload`, and `service` also takes `{"name": "chat", "ready_path": "/health", "shared": True}`.
@@ -257,6 +258,7 @@ class Client:
             files = files if isinstance(files, Files) or not files else path_list(files)
             if repr(files) not in uploads:
                 uploads[repr(files)] = self._uploaded(files, job, depth=1)
+            self._place(job, uploads[repr(files)][0], is_rerun=False)
             submissions.append(_submission(job, *uploads[repr(files)], f"{key}/{index}"))
         self._warn_of_earlier_attempts(source for it in submissions for source in _texts(it.job.get("inputs") or ()))
         query, headers = _submit_query(strict), {"Content-Type": "application/json"}
@@ -285,12 +287,18 @@ class Client:
         archive = self._archive(paths, job, depth=depth)
         return self._post_files(archive), origin_of(paths, archive.selection, job)
 
+    def _place(self, job: dict[str, Any], files: Files | None, is_rerun: bool) -> None:
+        """Tells a job where it runs in its upload."""
+        if files:
+            job["execution"]["env"] = {**files.variables(self._is_laptop, is_rerun), **job["execution"]["env"]}
+
     def _send(
         self, path: str, job: dict[str, Any], files: Files | Paths | None, strict: bool, key: str | None, **query: int | None
     ) -> str:
         job = with_ids(job, self._id)
         self._warn_of_earlier_attempts(job.get("inputs"))
         uploaded, origin = self._uploaded(files, job, depth=2)
+        self._place(job, uploaded, is_rerun=path.endswith("/rerun"))
         answer = self._post_job(path, _submission(job, uploaded, origin, key or str(uuid.uuid4())), strict, **query)
         for warning in answer.get("warnings", ()):
             warnings.warn(f"job {answer['job_id']}: {warning}", stacklevel=3)
@@ -595,7 +603,8 @@ class Client:
 
     def _post_files(self, archive: Archive) -> Files:
         query, headers = {"user": present_user()}, {"Content-Type": TAR}
-        return read(Files, self._json("POST", "/v1/files", content=archive, query=query, headers=headers, silence=QUIET))
+        answer, top = self._json("POST", "/v1/files", content=archive, query=query, headers=headers, silence=QUIET), archive.selection.top
+        return read(Files, {**answer, "top": str(top), "subdirectory": Path.cwd().relative_to(top).as_posix()})
 
     def artifacts(
         self, job: str | Job, path: StrPath = "", *, checkpoint: bool = False, attempt: int | None = None, node: int | None = None

@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import sys
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from drigs import directory
+from drigs import directory, exports
 from drigs.login import job_defaults
+from drigs.projects import is_project
 
 #: Setting one of these explicitly chooses the interpreter.
 INTERPRETER_VARIABLES = ("PATH", "VIRTUAL_ENV", "CONDA_PREFIX", "DRIGS_VIRTUAL_ENV", "DRIGS_CONDA_PREFIX")
-#: Names that are reserved, or that describe the submitter's login session.
-NOT_CAPTURED = re.compile(
-    r"(DRIGS|SLURMD?|SSH|XDG_SESSION)_.*"
-    r"|_|DBUS_SESSION_BUS_ADDRESS|DISPLAY|HOME|HOSTNAME|LOGNAME|OLDPWD|PWD|SHELL|SHLVL|USER|XDG_RUNTIME_DIR"
-)
-#: Shorter tokens occur inside unrelated values by chance, so only whole values are compared with them.
-MIN_EMBEDDED_TOKEN_LENGTH = 16
+#: The keys of a job file with which a worker makes the job's directory anyway.
+OWN_DIRECTORY_KEYS = ("files", "files_handle", "empty_dir")
 
 
 def with_context(env: Mapping[str, str], export: str | None, token: str | None, is_laptop: bool = False) -> dict[str, str]:
@@ -36,10 +33,7 @@ def with_context(env: Mapping[str, str], export: str | None, token: str | None, 
     if mode != "NONE" and not any(name in env for name in INTERPRETER_VARIABLES):
         context.update(_active_environments())
     if mode == "ALL":
-        tokens = [it for it in (token, os.environ.get("DRIGS_TOKEN"), os.environ.get("DRIGS_API_KEY")) if it]
-        for name, value in os.environ.items():
-            if name not in env and _is_capturable(name, value, tokens):
-                context[f"DRIGS_EXPORT_{name}"] = re.sub(r"[%\x00-\x1f\x7f-\x9f]", lambda it: f"%{ord(it[0]):02X}", value)
+        context.update(exports.everything(env, token))
     return {**context, **env}
 
 
@@ -53,39 +47,59 @@ class Origin:
         self._named = {name: os.environ[name] for name in words if name in os.environ}
         self._allows_copies = defaults.get("placement") == "same-path"
         self._token, self._is_laptop = token, is_laptop
-        self._contexts: dict[tuple[frozenset[str], str | None], dict[str, str]] = {}
+        self._contexts: dict[tuple[frozenset[str], _Place], dict[str, str]] = {}
 
     def add_to(self, job: dict[str, Any]) -> None:
         """Call it while the job file still has its `files`."""
         execution = job["execution"]
         env = {**self._named, **execution["env"]}
-        path = execution.get("working_dir") or env.get("DRIGS_SUBMIT_DIR")
-        is_here = not self._is_laptop and isinstance(path, str) and not (job.get("files") or job.get("project"))
+        in_container = any(map((job.get("runtime") or {}).get, ("container", "container_image")))
+        has_own = self._is_laptop or in_container or is_project(job) or any(map(job.get, OWN_DIRECTORY_KEYS))
+        named, secrets = execution.get("working_dir"), job.get("secrets") or ()
+        path = None if has_own else named or env.get("DRIGS_SUBMIT_DIR")
+        place = _Place(path if isinstance(path, str) else None, bool(named), not (self._is_laptop or in_container or is_project(job)))
         # The context depends only on which variables are set.
-        secrets = job.get("secrets") or ()
-        key = frozenset([*env, *([secrets] if isinstance(secrets, str) else secrets)]), path if is_here else None
+        key = frozenset([*env, *([secrets] if isinstance(secrets, str) else secrets)]), place
         if key not in self._contexts:
-            self._contexts[key] = {**with_context(env, self._export, self._token, self._is_laptop), **self._of_directory(*key)}
+            context = with_context(env, self._export, self._token, self._is_laptop)
+            if self._export is None:
+                context.update(exports.usual(key[0], self._token, keeps_paths=not has_own))
+                _leave_inactive(context)
+            context.update(self._identity(place, context))
+            self._contexts[key] = context
         execution["env"] = {**self._contexts[key], **env}
+        if self._is_laptop and not (named or in_container or is_project(job) or any(map(job.get, OWN_DIRECTORY_KEYS))):
+            execution["env"]["DRIGS_EMPTY_DIRECTORY"] = "missing"
 
-    def _of_directory(self, names: frozenset[str], path: str | None) -> dict[str, str]:
-        found = path and directory.identity(path, self._allows_copies)
-        if not found:
+    def _identity(self, place: _Place, context: Mapping[str, str]) -> dict[str, str]:
+        """Identifies the job's directory if it is this one, and otherwise its Python environment."""
+        is_here, is_exact = place.path and not place.is_named, place.uses_environment and not self._allows_copies
+        paths = [context.get(it, "") for it in ("DRIGS_VIRTUAL_ENV", "DRIGS_CONDA_PREFIX")]
+        paths += os.environ["PYTHONPATH"].split(":") if is_here and "DRIGS_EXPORT_PYTHONPATH" in context else []
+        found = (directory.identity(it) for it in paths if is_exact and it.startswith("/"))
+        code = [{**it, "is_writable": False} for it in found if it]
+        if code and not is_here:
+            identity = {**code[0], "is_environment": True, "code": code[1:]}
+        elif own := place.path and directory.identity(place.path):
+            identity = {**own, "allows_copies": self._allows_copies, "code": code}
+        else:
             return {}
-        if self._export is not None:
-            return {directory.DIRECTORY_ID: found}
-        has_path = names.isdisjoint(INTERPRETER_VARIABLES)
-        roots = [root for _, root in sorted(_active_environments().items())] if has_path else []
-        skipped = names if has_path else names | {"PATH"}
-        variables = directory.shell_variables(os.environ, skipped.__contains__, roots, self._allows_copies)
-        return {directory.DIRECTORY_ID: found, directory.SHELL_VARIABLES: variables}
+        return {"DRIGS_DIRECTORY_ID": json.dumps(identity, separators=(",", ":"))}
 
 
-def _is_capturable(name: str, value: str, tokens: list[str]) -> bool:
-    has_token = any(value == it or (len(it) >= MIN_EMBEDDED_TOKEN_LENGTH and it in value) for it in tokens)
-    is_utf8 = not re.search("[\ud800-\udfff]", value)
-    is_valid_name = name.isprintable() and re.fullmatch(r"[^\s=]+", name) is not None
-    return is_valid_name and is_utf8 and not has_token and not NOT_CAPTURED.fullmatch(name)
+class _Place(NamedTuple):
+    #: The job's working directory, unless it gets its own.
+    path: str | None
+    is_named: bool
+    #: Whether the job can use this process's Python environment.
+    uses_environment: bool
+
+
+def _leave_inactive(context: dict[str, str]) -> None:
+    """Has the worker activate an environment that is named but not in PATH, as in some IDEs."""
+    for name in ("VIRTUAL_ENV", "CONDA_PREFIX"):
+        if f"{context.get(f'DRIGS_{name}')}/bin" not in os.environ.get("PATH", "").split(":"):
+            context.pop(f"DRIGS_EXPORT_{name}", None)
 
 
 def _umask() -> dict[str, str]:

@@ -43,7 +43,7 @@ Patterns = tuple[Rule, ...]
 
 
 def read(file: Path, base: Path, warnings: list[str]) -> Patterns:
-    """Returns the rules of `file`, if it exists, for the paths below `base`. An invalid pattern causes a warning."""
+    """Returns the rules of `file`, if it exists, for the paths below `base`. Only Git's files may have an invalid pattern."""
     data = file.read_bytes() if file.is_file() else b""
     try:
         data = data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig").encode()
@@ -58,9 +58,12 @@ def read(file: Path, base: Path, warnings: list[str]) -> Patterns:
         try:
             if line and not line.startswith(b"#"):
                 rules.append(_rule(line, base))
-        except (re.error, KeyError):
+        except (re.error, KeyError) as error:
             problem = "is not a valid pattern, so it leaves nothing out; correct its brackets or backslashes"
-            warnings.append(f"{file}:{number}: `{os.fsdecode(line)}` {problem}")
+            message = f"{file}:{number}: `{os.fsdecode(line)}` {problem}"
+            if file.name == DRIGSIGNORE:
+                raise DrigsError(message) from error
+            warnings.append(message)
     return tuple(rules)
 
 

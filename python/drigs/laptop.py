@@ -29,17 +29,20 @@ def is_laptop() -> bool:
 def check_settings(job: Mapping[str, Any]) -> None:
     """Raises `Invalid` if the job file `job` has a path of this machine."""
     directories = _private_directories()
-    for key, text in _strings(job, ""):
+    env = job["execution"]["env"]
+    # Many tools export a path in the home directory, which the job never uses.
+    named = {name: it for name, it in env.items() if not name.startswith("DRIGS_EXPORT_")}
+    for key, text in _strings({**job, "execution": {**job["execution"], "env": named}}, ""):
         if found := next((it for it in directories if _names(text, it)), None):
             raise Invalid(400, f"{key}: `{found}` is a directory of this laptop; {USE_RELATIVE_PATHS}")
-    if (own := os.environ.get("PATH")) and own in str(job["execution"]["env"].get("PATH", "")):
+    if (own := os.environ.get("PATH")) and own in str(env.get("PATH", "")):
         raise Invalid(400, "PATH: this laptop's value does not fit a worker; leave the variable out, or give the workers' directories")
 
 
 def check_files(job: Mapping[str, Any], has_files: bool) -> list[str]:
     """Raises `Invalid` if the command names a file here that the job will not find under that name. Returns warnings."""
     has_directory = job["execution"].get("working_dir") or any(map((job.get("runtime") or {}).get, ("container", "container_image")))
-    if has_directory and not has_files:
+    if (has_directory or job.get("empty_dir")) and not has_files:
         return []
     here = Path.cwd()
     for word in sorted(possible_paths(command_of(job))):

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from drigs import git, ignore
+from drigs.errors import DrigsError
 
 BY_GIT = "ignored by Git's rules"
 BY_DRIGSIGNORE = "ignored by .drigsignore"
@@ -22,15 +23,19 @@ class Selection:
         #: The path and the reason. An entry for a directory stands for all of its files that are not in `files`.
         self.left_out: dict[Path, tuple[Path, str]] = {}
         self.warnings: list[str] = []
-        here = Path.cwd()
-        named = [(it, it.relative_to(here if it.is_relative_to(here) else it.parent)) for it in map(Path, map(os.path.abspath, paths))]
+        given = list(map(Path, map(os.path.abspath, paths)))
+        #: The directory to which names are relative: the highest path that contains the current directory, or else that.
+        self.top = here = min((it for it in given if Path.cwd().is_relative_to(it)), default=Path.cwd())
+        #: The names of all directories, with and without files.
+        self.directories = {Path.cwd().relative_to(here)}
+        named = [(it, it.relative_to(here if it.is_relative_to(here) else it.parent)) for it in given]
         #: The real path and the name of each path that the user gave.
         self.roots = [(path.resolve(), root) for path, root in named]
         for path, root in named:
             for name, file in self._list(path, root, here).items():
                 earlier = self.files.get(name, file)
                 if earlier != file and os.path.realpath(earlier) != os.path.realpath(file):
-                    self.warnings.append(f"{file} replaces {earlier}, because both get the same name")
+                    raise DrigsError(f"{file} and {earlier} would get the same name; upload a directory that contains both")
                 self.files[name] = file
         for path, root in named:
             # A link that the user named, or that leads to a named path, is replaced by its target.
@@ -42,6 +47,11 @@ class Selection:
             if path.is_file():
                 self.files.setdefault(root, path.resolve())
         self.warnings = list(dict.fromkeys(self.warnings))
+        parents = {it for name in (*self.files, *self.directories) for it in name.parents}
+        if shared := self.files.keys() & (parents | self.directories):
+            raise DrigsError(f"a file and a directory would both get the name {min(shared)}; upload a directory that contains both")
+        #: The directories in which nothing is uploaded.
+        self.empty_directories = self.directories - parents - {Path()}
 
     @classmethod
     def whole(cls, path: Path) -> Selection:
@@ -100,6 +110,7 @@ class Selection:
         while pending:
             directory, parent, rules, own = pending.pop()
             own += ignore.read(directory / ignore.DRIGSIGNORE, parent, self.warnings)
+            self.directories.add(parent)
             # A file system that ignores case may spell a name differently than Git.
             listed = rules.get(directory, ()) if isinstance(rules, dict) else ()
             for entry in {*(_precomposed(directory, it) for it in os.listdir(directory)), *listed} - {".git"}:
@@ -109,8 +120,14 @@ class Selection:
                     continue
                 if git.ignores(rules, path, not is_file):
                     # Git does not list an empty directory either.
+                    is_wanted = not is_file and not ignore.excludes(own, name, True)
                     if is_file or any(names for _, _, names in os.walk(path)):
                         left_out[name] = path, BY_GIT
+                        # Rules for names may have left out all of its files.
+                        if is_wanted and not git.is_ignored_directory(path, root):
+                            self.directories.add(name)
+                    elif is_wanted:
+                        pending.append((path, name, None, own))
                 elif ignore.excludes(own, name, not is_file):
                     left_out[name] = path, BY_DRIGSIGNORE
                 elif is_file:

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from drigs.directory import project_path
 from drigs.errors import DrigsError
 from drigs.links import Links
 from drigs.selection import Selection
@@ -30,6 +31,16 @@ class Files:
     size_bytes: int
     times: str | None = None
     """The handle of their modification times."""
+    top: str | None = None
+    """The directory on this machine that becomes the top of the upload."""
+    subdirectory: str = "."
+    """The directory of the upload in which jobs run."""
+
+    def variables(self, is_laptop: bool, is_rerun: bool) -> dict[str, str]:
+        """Returns the variables that give a job its path and its subdirectory. A rerun keeps the original's paths."""
+        env = {"DRIGS_PROJECT_PATH": project_path(self.top)} if is_laptop and self.top and not is_rerun else {}
+        # After `./`, the leader makes the job's paths relative to the top.
+        return env if self.subdirectory == "." else {**env, "DRIGS_SUBDIRECTORY": ("" if is_rerun else "./") + self.subdirectory}
 
 
 class Archive:
@@ -44,7 +55,8 @@ class Archive:
         self._links.check()
 
     def __iter__(self) -> Iterator[bytes]:
-        for name, path in sorted(self.selection.files.items()):
+        directories = dict.fromkeys(self.selection.empty_directories, self.selection.top)
+        for name, path in sorted({**self.selection.files, **directories}.items()):
             try:
                 yield from _member(name, path, self._links.targets.get(name))
             except OSError as error:

@@ -39,6 +39,7 @@ class Context(unittest.TestCase):
         command = ["sh", "-c", 'echo "${WORDS-unset} ${COPY-unset}"']
         with mock.patch.dict(os.environ, WORDS="%41\nü", COPY=controller().environment["DRIGS_TOKEN"]):
             self.assertEqual(output(command, "ALL"), ["%41", "ü unset"])
-            self.assertEqual(output(command), ["unset unset"])
+            self.assertEqual(output(command), ["%41", "ü unset"])
+            self.assertEqual(output(command, "NONE"), ["unset unset"])
         with self.assertRaisesRegex(ValueError, "export must be"):
             output(command, "PATH")

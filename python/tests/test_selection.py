@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import random
+import re
 import shutil
 import subprocess
 import tempfile
@@ -14,7 +15,7 @@ from pathlib import Path
 from unittest import mock
 
 import local
-from drigs import program
+from drigs import ignore, program
 from drigs.errors import Invalid
 from drigs.links import Links
 from drigs.selection import Selection
@@ -37,6 +38,12 @@ def write(files: dict[str, str] | str) -> None:
 def git(*words: str | Path) -> str:
     settings = ["-c", "user.name=a", "-c", "user.email=a@example.org", "-c", "protocol.file.allow=always"]
     return os.fsdecode(subprocess.run(["git", *settings, *words], check=True, capture_output=True).stdout)
+
+
+def is_valid(line: bytes) -> bool:
+    with contextlib.suppress(re.error, KeyError):
+        return not line or ignore._rule(line, Path()) is not None
+    return False
 
 
 def ls_files(directory: Path) -> set[str]:
@@ -124,7 +131,10 @@ class Files(unittest.TestCase):
                     shutil.rmtree(".git")
                     self.check(".", expected, None)
                     for file in list(here.rglob(".gitignore")):
-                        file.rename(file.with_name(".drigsignore"))
+                        # Git skips an invalid line, and DRIGS refuses it.
+                        valid = [it for it in file.read_bytes().split(b"\n") if is_valid(it)]
+                        file.with_name(".drigsignore").write_bytes(b"\n".join(valid))
+                        file.unlink()
                     names = {it for it in expected if not it.endswith(".gitignore")}
                     # Some patterns tell the names of the two ignore files apart.
                     listed = {str(it) for it in Selection(["."]).files if it.name == ".drigsignore"}

@@ -11,6 +11,7 @@ pub mod api;
 pub mod blob;
 mod clock;
 pub mod command_line;
+pub mod dataset_contents;
 pub mod doctor;
 pub mod durable;
 pub mod firewall;

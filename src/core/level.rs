@@ -55,7 +55,9 @@
 /// - 33: jobs are private by default, a personal worker takes only its owner's jobs, and rights follow a user's present role.
 /// - 34: a job can become resumable. A resume waits for the original's end, and a snapshot says whether it is final. A job records
 ///   that a snapshot did not fit, and which of its inputs are output files. A resumable task returns to its last worker.
-pub const FEATURE_LEVEL: u32 = 34;
+/// - 35: jobs with the same encrypted variables store them once. A task that has consumed input is not retried. A dataset records
+///   its contents.
+pub const FEATURE_LEVEL: u32 = 35;
 
 /// The lowest feature level at which a cluster serves: that of the previous release. A leader raises an older cluster to it first.
 /// Only the code that replays stored log entries or reads stored rows looks at lower levels.
@@ -165,3 +167,5 @@ pub const ENDING_FIELDS: u32 = 32;
 pub const PRIVACY_LEVEL: u32 = 33;
 /// First feature level with the rules for snapshots and inputs that [`FEATURE_LEVEL`] lists.
 pub const SNAPSHOTS_LEVEL: u32 = 34;
+/// First feature level with the rules for variables, input and datasets that [`FEATURE_LEVEL`] lists.
+pub const SHELL_LEVEL: u32 = 35;

@@ -326,7 +326,7 @@ fn script_directives_and_job_files_set_options() {
     let slurm = user.write(
         "slurm.sh",
         "#!/bin/bash\n#SBATCH --job-name=theirs --cpus-per-task=2\n#SBATCH -t 0:30\n\
-         echo $SLURM_JOB_ID $SLURM_JOB_NAME $SLURM_CPUS_PER_TASK $SLURM_NTASKS\n",
+         echo $SLURM_JOB_ID $SLURM_JOB_NAME $SLURM_CPUS_PER_TASK $SLURM_NNODES\n",
     );
     let job = user.submit(&["--wait", &slurm]);
     assert_eq!(user.stdout(&["logs", &job]), format!("{job} theirs 2 1\n"));

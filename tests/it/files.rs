@@ -27,7 +27,7 @@ fn a_job_runs_in_a_copy_of_its_uploaded_files() {
     lab.wait_for_state(id.parse().expect("an id"), TaskState::Completed);
     let printed = lab.run_ok(&["logs", &id]);
     assert!(printed.starts_with("as it was\n/"), "{printed}");
-    assert!(printed.contains(&format!("/attempts/{id}.0.1/files")), "{printed}");
+    assert!(!printed.contains(&project.display().to_string()), "{printed}");
     assert_eq!(fs::read_to_string(project.join("word")).expect("the entry exists"), "edited\n");
 
     lab.run_ok(&["requeue", &id]);

@@ -77,6 +77,7 @@ fn a_notebook_worker_joins_and_its_successor_takes_over_the_job() {
     let gateway = "GATEWAY=me@gateway.example.com";
     let message = lab.run_ok(&[
         "submit",
+        "--empty-dir",
         "-e",
         gateway,
         "-e",

@@ -44,7 +44,11 @@ fn jobs_run_as_their_submitter_but_not_as_root() {
     }
     let custom = CustomWorker::start(&[("--run-as", "same-name")]);
     let lab = &custom.lab;
-    let whoami = || CustomWorker::job("whoami", "id -un; pwd; echo $USER $DRIGS_JOB_USER");
+    // The job's user must reach its empty directory, which is below the data directory.
+    let public = <std::fs::Permissions as std::os::unix::fs::PermissionsExt>::from_mode(0o755);
+    std::fs::set_permissions(lab.dir.path(), public).unwrap();
+    let whoami =
+        || CustomWorker::job("whoami", "id -un; echo ~; touch a; echo $USER $DRIGS_JOB_USER");
     let job = lab.submit_as("daemon", whoami());
     lab.wait_for_state(job, TaskState::Completed);
     assert_eq!(lab.run_ok(&["logs", &job.to_string()]), "daemon\n/usr/sbin\ndaemon daemon\n");

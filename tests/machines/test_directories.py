@@ -34,20 +34,21 @@ class Directories(MachinesTest):
         self.a.drigs("wait", job)
         return [self.a.drigs("logs", f"{job}.{it['index']}").stdout.strip() for it in self.a.json("inspect", job)["task_list"]]
 
-    def test_a_copy_runs_only_if_the_job_allows_or_needs_it(self):
+    def test_a_copy_runs_only_if_the_job_allows_it(self):
         a, b = self.a, self.b
         for machine in (a, b):
             self.sh(f"mkdir p; echo 'echo code of {machine.name}' >p/train.sh; touch -d 2020-01-01 p", machine)
         a.drigs("worker", "drain", "a")
         job, said = self.submit("cd p; drigs submit --parsable -G 1 -a 0-2 -- sh train.sh")
-        self.assertRegex(said, r"runs only on a, because `\S+/p` is another directory on b;.*`--files \.`.*`--chdir DIR`")
+        self.assertRegex(said, r"runs only on a, because `\S+/p` is another directory on b;.*`--files \.`.*`--empty-dir`")
         self.assertIn("drigs release", a.drigs("explain", job).stdout)
         a.drigs("worker", "resume", "a")
         self.assertEqual(self.outputs(job), ["code of a"] * 3)
 
-        done = self.sh("cd p; drigs run -l worker=b -- sh train.sh")
-        self.assertEqual(done.stdout, "code of b\n")
-        self.assertRegex(done.stderr, r"(?s)may use the copy on b.*on b: the job runs in this worker's own")
+        said = self.sh("cd p; ! drigs run -l worker=b -- sh train.sh").stderr
+        self.assertRegex(said, r"is only on a, where the job cannot run;.*`--files \.`.*`--empty-dir`")
+        self.assertEqual(self.sh("cd p; drigs run -l worker=b --files . -- sh train.sh").stdout, "code of a\n")
+        self.assertEqual(self.sh("cd p; drigs run -l worker=b --empty-dir -- ls").stdout, "")
         self.sh("cp .config/drigs/config.yaml own; echo 'placement: same-path' >>own")
         for script in ["drigs run --chdir .", "DRIGS_CONFIG=../own drigs run"]:
             done = self.sh(f"cd p; {script} -l worker=b -- sh train.sh")
@@ -96,31 +97,27 @@ class Directories(MachinesTest):
     def test_the_shells_variables_travel(self):
         self.sh(f"mkdir -p bin lib hf {self.shared}/lib; printf '#!/bin/sh\\nenv' >bin/tool; chmod +x bin/tool")
         home = self.a.env["HOME"]
-        paths = {"PYTHONPATH": f"{home}/lib:{self.shared}/lib:src", "HF_HOME": f"{home}/hf", "WANDB_MODE": "offline"}
+        paths = {"PYTHONPATH": f"{home}/lib:{self.shared}/lib:src", "HF_HOME": f"{home}/hf", "WANDB_MODE": "offline", "OTHER": "1"}
         exports = " ".join(f"{name}={value}" for name, value in paths.items())
-        shell = f"cd {self.shared}; export PATH=~/bin:{PATH} {exports} HF_TOKEN=secret OTHER=1;"
+        shell = f"cd {self.shared}; export PATH=~/bin:{PATH} {exports} HF_TOKEN=secret;"
 
         def variables(script):
             done = self.sh(f"{shell} {script}")
             found = dict(line.split("=", 1) for line in done.stdout.splitlines() if "=" in line)
             self.assertNotIn("DRIGS_SHELL_VARIABLES", found)
-            return {name: found[name] for name in (*paths, "HF_TOKEN", "OTHER") if name in found}, done.stderr
+            return {name: found[name] for name in (*paths, "HF_TOKEN") if name in found}, done.stderr
 
         self.assertEqual(variables("drigs run -l worker=a -- tool")[0], paths)
-        found, said = variables("drigs run -l worker=b -- env")
-        self.assertEqual(found, {"PYTHONPATH": f"{self.shared}/lib:src", "WANDB_MODE": "offline"})
-        self.assertIn(f"runs without `{home}/bin` of PATH, `{home}/lib` of PYTHONPATH, `{home}/hf` of HF_HOME", said)
-        away = self.sh(f"{shell} cd; PATH={self.shared}:$PATH drigs run -l worker=b -- env").stdout
-        self.assertEqual(["WANDB_MODE=offline" in away, f"\nPATH={self.shared}" in away], [True, False])
-        self.assertNotIn("worker's own", said)
+        # Python would import other modules there, or none.
         self.sh("mkdir lib", self.b)
-        self.assertIn(f"Python uses this worker's own `{home}/lib`, which", variables("drigs run -l worker=b -- env")[1])
+        self.assertIn("PYTHONPATH", self.sh(f"{shell} ! drigs run -l worker=b -- env").stderr)
+        self.assertEqual(variables("PYTHONPATH=src drigs run -l worker=b -- env")[0], {**paths, "PYTHONPATH": "src"})
         self.assertNotIn("warning", variables("drigs run -l worker=a -- env")[1])
         self.assertEqual(variables("drigs run -l worker=a -e HF_HOME=/own -- tool")[0], {**paths, "HF_HOME": "/own"})
-        for flags in ("--export NONE", "--files lib"):
-            self.assertEqual(variables(f"touch lib/x; drigs run -l worker=a {flags} -- env")[0], {}, flags)
-        self.sh("echo 'export: OTHER, UNSET' >>.config/drigs/config.yaml")
-        self.assertEqual(variables("drigs run -l worker=a -- tool")[0], {**paths, "OTHER": "1"})
+        for flags, expected in ("--export NONE", {}), ("--files lib", {"WANDB_MODE": "offline", "OTHER": "1"}):
+            self.assertEqual(variables(f"touch lib/x; drigs run -l worker=a {flags} -- env")[0], expected, flags)
+        self.sh("echo 'export: HF_TOKEN, UNSET' >>.config/drigs/config.yaml")
+        self.assertEqual(variables("drigs run -l worker=a -- tool")[0], {**paths, "HF_TOKEN": "secret"})
 
         # The Python client records the same.
         subprocess.run(["cp", "-r", CLIENT, self.shared / "lib"], check=True)
@@ -128,5 +125,7 @@ class Directories(MachinesTest):
         scripts = ["drigs submit --parsable -- true", f'python3 -B -c "{submit}"']
         jobs = [self.submit(f"{shell} {it}")[0] for it in scripts]
         own, python = (self.a.json("inspect", job)["spec"]["env"] for job in jobs)
-        for name in ("DRIGS_DIRECTORY_ID", "DRIGS_SHELL_VARIABLES", "OTHER"):
-            self.assertEqual(json.loads(python[name]), json.loads(own[name]))
+        for name in ("DRIGS_DIRECTORY_ID", "DRIGS_SHELL_VARIABLES"):
+            self.assertEqual(json.loads(python[name]), json.loads(own[name].replace(',"allows_copies":false}', "}")))
+        exported = [{name: it for name, it in env.items() if name.endswith((*paths, "HF_TOKEN"))} for env in (own, python)]
+        self.assertEqual((len(exported[0]), exported[0]), (5, exported[1]))

@@ -87,7 +87,7 @@ class ExistingLab(MachinesTest):
         b.shell("echo direct >/var/tmp/index.html; busybox httpd -p 8080 -h /var/tmp")
         self.assertEqual(a.drigs("run", *on_a, "--", "curl", "-sS", f"http://{b.host}:8080/").stdout, "direct\n")
         self.assertEqual(variables(a, *on_a, "-e", "no_proxy=mine")["no_proxy"], "mine")
-        self.assertEqual([it for it in variables(a, "-l", "is=b") if it.lower().endswith("_proxy")], [])
+        self.assertEqual([it for it in variables(a, "--empty-dir", "-l", "is=b") if it.lower().endswith("_proxy")], [])
 
         a.shell(f"echo http_proxy={PROXY} >/etc/environment")
         a.drigs("join", "--worker-env=http_proxy=", "--worker-env=ftp_proxy=http://ann:sesame@proxy", root=True)

@@ -21,7 +21,7 @@ else:
         time.sleep(0.1)
     peer.send(b"hello")
 """
-JOB = ["run", "--backend", "distributed", "--nodes", "2", "--gpus-per-node", "1"]
+JOB = ["run", "--empty-dir", "--backend", "distributed", "--nodes", "2", "--gpus-per-node", "1"]
 
 
 def remedy(text):

@@ -14,7 +14,7 @@ class Lineage(MachinesTest):
         first = a.json("cluster", "status")["cluster_id"]
         b.cut_power()
         job, stored_at = a.store_data(), datetime.now(UTC).isoformat()
-        running = a.submit("--exclude=b", "--", "sleep", 3600)
+        running = a.submit("--empty-dir", "--exclude=b", "--", "sleep", 3600)
         a.wait_for_state(running, "RUNNING")
         b.boot()
         b.unplug()
@@ -57,7 +57,7 @@ class Lineage(MachinesTest):
             b.start("init", "--restore=/var/tmp/backup", "--yes")
             b.plug_in()
             b.wait_for_roles(a="copy", b="voter")
-            new = b.submit("--exclude=b", "--", "echo", text)
+            new = b.submit("--empty-dir", "--exclude=b", "--", "echo", text)
             b.wait_for_state(new, "COMPLETED")
             self.assertEqual((new, b.drigs("logs", new).stdout), (1_000_001, f"{text}\n"))
             b.check_data(job)

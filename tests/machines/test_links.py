@@ -24,7 +24,7 @@ class Links(MachinesTest):
     def job(self, worker, *args):
         """Returns the job, and the bytes that each controller has sent meanwhile, in multiples of the data's size."""
         before = [sent(it) for it in self.voters]
-        job = self.user.submit("-l", f"worker={worker}", *args)
+        job = self.user.submit("--empty-dir", "-l", f"worker={worker}", *args)
         self.user.wait_for_state(job, "COMPLETED")
         return job, [(sent(it) - old) / SIZE for it, old in zip(self.voters, before, strict=True)]
 

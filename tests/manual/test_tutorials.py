@@ -92,8 +92,7 @@ class Tutorials(unittest.TestCase):
         self.env["DRIGS_CONTROLLERS"] = self.enterContext(reserved_address())
         # The tutorial stops its cluster, unless it fails first.
         self.addCleanup(self.shell, "ann", "drigs lab stop --dir ~/drigs-lab || true")
-        # uv looks for its settings in the parents of the job's directory.
-        configure_uv(self.home("ann"))
+        configure_uv(self.home("ann") / ".config/uv")
         self.follow("ann", steps(FIRST_RESULTS.read_text()))
         self.assertEqual((self.home("ann") / "my-project/results/model.txt").read_text(), "rate 0.1: weight 2.97\n")
 

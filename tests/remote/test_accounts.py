@@ -82,7 +82,7 @@ class Accounts(ClusterTest):
         self.enterContext(squashed_mount(worker, "/var/lib/nfs"))
         self.assertEqual(self.job(worker, "bob", "echo ~"), "/var/lib/nfs/group/bob")
         script = "mkdir -p ~/.cache/models; stat -c '%n %a %U' ~"
-        warning, home = self.job(worker, "eve", script).splitlines()
+        warning, home = self.job(worker, "eve", script, check=False), self.job(worker, "eve", script)
         self.assertEqual(home, "/var/lib/drigs-users/substitute-41000 700 eve")
         self.assertIn("the home directory of eve does not exist", warning)
         worker.shell("test ! -e /var/lib/eve; install -d -o eve /var/lib/eve")

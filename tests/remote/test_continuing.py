@@ -180,7 +180,7 @@ class Resume(ContinuingTest):
         plain = self.add_worker(has_tools=False, can_mount=False)
         self.addCleanup(self.cluster.drigs, "worker", "drain", plain.name, token=self.cluster.secret)
         self.assertEqual(self.got(again := self.resume(job, *on(plain))), ["more more"])
-        self.assertIn("cannot keep the path", self.logs(again))
+        self.assertIn("absolute paths in the restored files are no longer valid", self.logs(again))
 
     def test_every_retry_of_a_resumable_job_continues(self):
         self.write({"train.sh": TRAIN.replace("exit ${CODE:-0}", "rm -f once; [ $step -ge 3 ]"), "once": "", "config": "a"})

@@ -82,6 +82,18 @@ class Datasets(DatasetTest):
         message = self.start_failure(self.read("existing", *on(self.first)))
         self.assertRegex(message, "dataset ann/existing@1: cannot read `/var/tmp/existing`: [Nn]o such file")
 
+    def test_a_version_has_one_content(self):
+        # `.git` and `.cache` differ too, and do not count.
+        fill = "mkdir .git .cache; date +%N >.git/$RANDOM; touch .cache/$RANDOM; cat /var/tmp/source >rows"
+        for name, second in [("equal", "one"), ("unequal", "longer")]:
+            self.first.shell("echo one >/var/tmp/source")
+            self.second.shell(f"echo {second} >/var/tmp/source")
+            self.create(name, "--command", fill)
+            self.assertEqual(self.got(self.read(name, *on(self.first))), ["one"])
+            job = self.read(name, *on(self.second))
+            self.cluster.wait_for_state(job, "COMPLETED" if name == "equal" else "FAILED")
+        self.assertRegex(self.cluster.drigs("explain", job).stdout, "differs here from its first copy: .*rows")
+
     def test_a_job_keeps_its_version_and_numbers_are_not_reused(self):
         self.assertEqual(self.create("growing", "--command", "echo one >rows"), 1)
         early = self.read("growing", "--hold")

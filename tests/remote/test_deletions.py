@@ -123,7 +123,7 @@ class Deletions(ClusterTest):
 
     def test_a_hangup_completes_the_document_unless_it_is_ignored(self):
         for flag, reason in ("--default-signal=HUP", "INTERRUPTED"), ("--ignore-signal=HUP", "JOB_CANCELLED"):
-            command = ["env", flag, DRIGS, "submit", "--wait", "--hold", "-o", "json", "--", "true"]
+            command = ["env", flag, DRIGS, "submit", "--empty-dir", "--wait", "--hold", "-o", "json", "--", "true"]
             process = self.cluster.spawn(*command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
             job = process.stderr.readline().split()[-1]
             process.send_signal(signal.SIGHUP)

@@ -47,7 +47,7 @@ class Files(ClusterTest):
         script = "git init -q; mkdir lib empty; touch lib/a lib/b.log; echo '*.log' >.gitignore; ln -s lib/a link; mkfifo pipe"
         subprocess.run(["sh", "-ec", script], cwd=self.dir, check=True)
         listed = self.drigs("run", "--files", ".", "--", "find", "-mindepth", "1", "-printf", "%P:%y\n").stdout
-        self.assertEqual(sorted(listed.split()), [".gitignore:f", "lib/a:f", "lib:d", "link:l"])
+        self.assertEqual(sorted(listed.split()), [".gitignore:f", "empty:d", "lib/a:f", "lib:d", "link:l"])
         (self.dir / "job.yaml").write_text("files: [lib, lib/a, lib/b.log]\nexecution: {entrypoint: ls lib}\n")
         self.assertEqual(self.drigs("run", "job.yaml").stdout.split(), ["a", "b.log"])
 
@@ -119,7 +119,7 @@ class Files(ClusterTest):
         self.assertIn("jobs.yaml:5:1: unknown key `nmae`", self.error("submit", "jobs.yaml"))
         (self.dir / "jobs.yaml").write_text(f"queue: none\n{documents[0]}\n---\n{documents[0]}")
         partial = self.drigs("submit", "jobs.yaml", "-o", "json", check=False)
-        self.assertRegex(partial.stderr, "jobs.yaml:1:1: .*none.*\n.*rejected 1 of the 2 jobs")
+        self.assertRegex(partial.stderr, "jobs.yaml:1:1: .*none.*\n(.*\n)?.*rejected 1 of the 2 jobs")
         self.assertEqual([int(it["job_id"]) for it in json.loads(partial.stdout)], [int(jobs[-1]) + 1])
         self.assertNotEqual(partial.returncode, 0)
 
@@ -148,7 +148,7 @@ class Files(ClusterTest):
         def warnings(*paths):
             return self.drigs("submit", "--dry-run", *(f"--files={path}" for path in paths), "--", "true", cwd=self.dir / "here").stderr
 
-        self.assertIn("both get the same name", warnings("../a/x", "../b/x"))
+        self.assertIn("the same name", self.error("submit", "--files=../a/x", "--files=../b/x", "--", "true", cwd=self.dir / "here"))
         self.assertEqual(warnings("latest") + warnings("latest", "."), "")
         (self.dir / "here/.drigsignore").write_text("model")
         self.assertIn("link to `model`, which is not uploaded", warnings("."))
@@ -201,7 +201,8 @@ class Files(ClusterTest):
                 self.assertEqual(archive.getnames()[:4], ["out", "out/empty", "out/latest", "out/model"])
             self.assertEqual(self.drigs("cp", f"{job}:out/none", "model", check=False).returncode, 3)
             self.assertIn("is not a directory", self.error("cp", f"{job}:out", "model"))
-            self.assertIn("points outside the directory", self.error("cp", f"{job}:../launch.json", "model"))
+            self.assertIn("points outside the directory", self.error("cp", f"{job}:../../launch.json", "model"))
+            self.assertIn("does not exist", self.error("cp", f"{job}:../launch.json", "model"))
             stranger = self.cluster.token(f"stranger{job}")
             self.assertEqual(self.drigs("cp", f"{job}:out/model", "-", token=stranger, check=False).returncode, 5)
             self.assertEqual((self.dir / "model").read_text(), "model\n")

@@ -45,11 +45,13 @@ class JobPage(ClusterTest):
         self.cluster.drigs("cp", f"{job}.5:.", "all", token=self.ann)
         self.assertEqual((self.cluster.cwd / "all/out" / saved.name).read_text(), "weights 5\n")
 
-    def test_a_completed_job_shows_that_it_ran_without_its_environment(self) -> None:
-        job = self.cluster.submit("--", "true", token=self.ann, cwd="/", env={"VIRTUAL_ENV": "/no/<b>venv"})
+    def test_a_completed_job_shows_that_it_ran_without_its_directory(self) -> None:
+        cwd = self.cluster.cwd / "<b>dir"
+        cwd.mkdir()
+        job = self.cluster.submit("--", "true", token=self.ann, cwd=cwd)
         self.cluster.wait_for_state(job, "COMPLETED")
         self.open_job(job, self.ann)
-        self.browser.sees(f"Warning: attempt {job}.0.1 on worker-1: the virtual environment `/no/<b>venv` is missing")
+        self.browser.sees(f"because the worker does not have your `{cwd}`")
 
     def test_the_output_files_of_a_job_without_artifacts_are_shown(self) -> None:
         (self.cluster.cwd / "code").touch()

@@ -54,11 +54,11 @@ class Laptop(ProjectTest):
         return self.cluster.drigs("logs", job).stdout.splitlines()
 
     # https://github.com/JuliaLang/Distributed.jl/issues/44, https://github.com/mlr-org/batchtools/issues/105
-    def test_a_job_without_files_runs_in_the_workers_home_with_a_warning(self):
-        done = self.cluster.drigs("submit", "--parsable", *sh("pwd"))
+    def test_a_job_without_files_gets_an_empty_directory(self):
+        done = self.cluster.drigs("submit", "--parsable", *sh("ls -A | wc -l"))
         self.assertIn("the job gets no files from this laptop; to send this directory, add --project", done.stderr)
-        self.assertEqual(self.output(done.stdout.strip()), [str(self.worker.dir)])
-        self.assertIn("chosen by the worker", self.cluster.drigs("submit", "--dry-run", "--", "true").stdout)
+        self.assertEqual(self.output(done.stdout.strip()), ["0"])
+        self.assertIn("empty", self.cluster.drigs("submit", "--dry-run", "--", "true").stdout)
         self.assertEqual(self.output(self.cluster.submit("--chdir", "/var/tmp", *sh("pwd"))), ["/var/tmp"])
 
     def test_linux_still_sends_its_paths(self):
@@ -135,8 +135,8 @@ class Laptop(ProjectTest):
         client = self.python_client("darwin")
         self.assertIn("got 1.0", self.output(client.submit("python main.py", project=True)))
         with self.assertWarnsRegex(UserWarning, "the job gets no files from this laptop"):
-            job = client.submit("pwd")
-        self.assertEqual(self.output(job), [str(self.worker.dir)])
+            job = client.submit("ls -A | wc -l")
+        self.assertEqual(self.output(job), ["0"])
         for call, message in [
             (lambda: client.submit("python main.py"), "`main.py` is a file on this laptop; to send this directory, pass project=True"),
             (lambda: client.submit(["/opt/laptop-venv/bin/python", "main.py"], files="."), "is a directory of this laptop"),

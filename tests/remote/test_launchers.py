@@ -31,12 +31,12 @@ class Launchers(ClusterTest):
         return [dict(line.split("=", 1) for line in it.splitlines() if "=" in line) for it in outputs]
 
     def warnings(self, *args):
-        return "\n".join(self.cluster.json("submit", "--dry-run", *args).get("warnings", ()))
+        return "\n".join(it for it in self.cluster.json("submit", "--dry-run", *args).get("warnings", ()) if "empty directory" not in it)
 
-    def test_only_the_flag_sets_the_variables_of_torchrun(self):
+    def test_torchrun_learns_the_nodes_and_with_the_flag_the_ranks(self):
         for node, env in enumerate(self.variables("-G", 4)):
-            self.assertEqual(env["NODE_RANK"], str(node))
-            self.assertEqual([name for name in env if name.startswith("PET_") or name == "RANK"], [])
+            self.assertEqual([env[it] for it in ("NODE_RANK", "PET_NODE_RANK", "PET_NNODES")], [str(node), str(node), "2"])
+            self.assertEqual([name for name in env if name in ("PET_NPROC_PER_NODE", "RANK")], [])
         nodes = self.variables("-G", 4, *ASK, "-e", "PET_MASTER_PORT=1")
         self.assertEqual({env["PET_LOCAL_ADDR"] for env in nodes}, {it.host for it in self.cluster.workers})
         for node, env in enumerate(nodes):
@@ -59,7 +59,7 @@ class Launchers(ClusterTest):
             ["--files", "run.sh", "--", "sh", "./run.sh"],
         ):
             with self.subTest(command):
-                self.assertEqual(self.warnings("--nodes", 2, *command).count(FLAG), 1)
+                self.assertEqual(self.warnings("--nodes", 2, *command), "")
                 self.assertEqual(self.warnings("-G", 2, "--backend", "distributed", *command).count(FLAG), 1)
                 self.assertEqual(self.warnings("--nodes", 2, *ASK, *command), "")
                 self.assertEqual(self.warnings("-G", 2, *command), "")
@@ -83,9 +83,9 @@ class Launchers(ClusterTest):
             return job
 
         def is_warned(job):
-            return FLAG in json.dumps(self.cluster.json("inspect", job).get("warnings"))
+            return "--standalone" in json.dumps(self.cluster.json("inspect", job).get("warnings"))
 
         together, apart = start(2), start(1)
         wait_for("the warning", lambda: is_warned(apart))
-        self.cluster.wait_for_output(apart, FLAG)
+        self.cluster.wait_for_output(apart, "--standalone")
         self.assertEqual([self.cluster.state(apart), is_warned(together)], ["RUNNING", False])

@@ -41,7 +41,8 @@ class Environments(ProjectTest):
         self.lock_with_uv()
         self.index.add_wheel("locked", "2.0")
         done = self.cluster.drigs("run", "--project", *MAIN)
-        self.assertRegex(done.stdout, r"(?s)building the environment from uv.lock\n.*locked==1.0.*built the environment in .*\ngot 1.0\n$")
+        self.assertRegex(done.stderr, r"(?s)building the environment from uv.lock\n.*locked==1.0.*built the environment in .*")
+        self.assertEqual(done.stdout, "got 1.0\n")
 
     def test_pyproject_without_a_lock_also_under_uv_run(self):
         self.index.add_wheel("unlocked")

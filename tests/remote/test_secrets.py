@@ -229,7 +229,7 @@ class Key(unittest.TestCase):
             cluster.wait_for_state(job, "FAILED")
             self.assertIn(key.name, cluster.drigs("explain", job).stdout)
 
-            saved.rename(key.parent)
+            shutil.copytree(saved, key.parent, dirs_exist_ok=True)
             assert_job_gets(cluster, "A", VALUE)
 
             shutil.rmtree(key.parent)

@@ -86,7 +86,7 @@ class ShellAndRun(ClusterTest):
     def test_run_follows_retries_and_returns_the_last_exit_code(self):
         script = "echo try $DRIGS_ATTEMPT; exit $((DRIGS_ATTEMPT + 2))"
         done = self.cluster.drigs("run", "--chdir", "/", "--retry", 1, "--retry-on", "exit:3", "--", "sh", "-c", script, check=False)
-        self.assertEqual((done.stdout, done.returncode), ("try 1\ntry 2\n", 4))
+        self.assertEqual((done.stdout, done.returncode), ("try 2\n", 4))
 
     def test_run_takes_a_script_with_arguments_and_an_array(self):
         (self.cluster.cwd / "job.sh").write_text("#!/bin/sh\n#DRIGS --chdir /\necho $DRIGS_TASK_ID $1\n")

@@ -258,10 +258,8 @@ class Submit(ScriptTest):
         job = int(done.stdout)
         return (job, self.cluster.drigs("logs", job).stdout, "".join(line for line in done.stderr.splitlines() if "warning" in line))
 
-    def test_the_ignored_one_of_two_exclusive_options_is_a_warning(self) -> None:
-        warnings = self.finished("#SBATCH -c1 --cpus-per-gpu=2 --mem=1G --mem-per-cpu=2G\ntrue")[2]
-        self.assertIn("--cpus-per-gpu is ignored, because the script also has --cpus-per-task", warnings)
-        self.assertIn("--mem-per-cpu is ignored, because the script also has --mem", warnings)
+    def test_exclusive_options_are_refused(self) -> None:
+        self.assertIn("mutually exclusive", self.cluster.error("submit", self.write("#SBATCH --mem=1G --mem-per-cpu=2G\ntrue")))
 
     def test_resources_follow_slurms_arithmetic_and_flags_override_them(self):
         for body in ["true", "srun true"]:
@@ -276,42 +274,12 @@ class Submit(ScriptTest):
                 with self.subTest(body=body, directives=directives):
                     self.assertEqual(self.shape(self.held(directives, *flags, body=body)), expected)
 
-    def test_a_script_without_srun_keeps_the_behaviour_of_a_drigs_job(self):
-        text = "#SBATCH -N2 -t 1h -c 0.5 -A lab\necho $SLURM_NODEID ${MASTER_ADDR:+master} [$WORD]"
-        job, log, warnings = self.finished(text, env={"WORD": "pear"})
-        self.assertEqual(sorted(log.splitlines()), ["[0] 0 master []", "[1] 1 master []"])
-        self.assertRegex(warnings, "runs once on each node.*`drigs slurm sbatch`")
-        self.assertEqual(os.listdir(self.cluster.cwd), ["job.sh"])
-        self.assertEqual(self.shape(job), (2, 0.5, 0, 0))
+    def test_a_script_without_srun_runs_once_with_your_variables(self):
+        job, log, warnings = self.finished("#SBATCH -N2 -t 60 -A lab\necho $SLURM_NODEID [$WORD]", env={"WORD": "pear"})
+        self.assertEqual((log, warnings, self.cluster.read(f"slurm-{job}.out")), ("0 [pear]\n", "", log))
 
-    def test_a_script_that_would_behave_differently_on_slurm_gets_a_warning(self):
-        for directives, body, flags, expected in [
-            ("-N2", "bash inner.sh", [], "once on each node"),
-            ("-J a", "bash inner.sh", ["-N", "2"], None),
-            ("-a 0-1", "mkdir ${SLURM_JOB_ID}", [], "`SLURM_JOB_ID` has the form"),
-            ("-a 0-1", "echo $SLURM_ARRAY_JOB_ID # $SLURM_JOB_ID", [], None),
-            ("-J a", "echo $SLURM_JOB_ID", [], None),
-            ("-J a", "cd . && module load cuda", [], "`module` may be undefined"),
-            ("--export=ALL", "module load cuda", [], None),
-            ("-J a", ". /etc/profile.d/modules.sh\nmodule load cuda", [], None),
-            ("-J a", "echo module load", [], None),
-            ("-N2 -a 0-1", "module load cuda; srun echo $SLURM_JOB_ID", [], None),
-        ]:
-            with self.subTest(directives=directives, body=body):
-                done = self.cluster.drigs("submit", "--parsable", "--hold", *flags, self.write(f"#SBATCH {directives}\n{body}"))
-                self.cluster.drigs("cancel", int(done.stdout))
-                warnings = [line for line in done.stderr.splitlines() if "warning" in line]
-                self.assertEqual(len(warnings), 1 if expected else 0, warnings)
-                if expected:
-                    self.assertRegex(warnings[0], f"{expected}.*`drigs slurm sbatch`")
-
-    def test_unsupported_options_warn_unless_the_script_calls_srun(self):
-        directives = "#SBATCH --tmp=900T -L matlab --gres=gpu:1,nvme:9 -C quantum --site-option\n"
-        _, log, warnings = self.finished(directives + "echo $SLURM_GPUS_ON_NODE")
-        self.assertEqual(log, "1\n")
-        for name in ["--tmp", "--licenses", "nvme", "quantum", "--site-option"]:
-            self.assertIn(name, warnings)
-        self.assertIn("job.sh:2: --licenses is not supported", self.cluster.error("submit", self.write("#SBATCH -L a\nsrun true")))
+    def test_unsupported_options_are_refused(self):
+        self.assertIn("job.sh:2: --licenses is not supported", self.cluster.error("submit", self.write("#SBATCH -L a\ntrue")))
         self.assertIn("the queues are: default", self.cluster.error("submit", self.write("#SBATCH -p gpu")))
 
     def test_a_script_without_srun_gets_whole_and_named_nodes(self):
@@ -320,14 +288,8 @@ class Submit(ScriptTest):
         self.assertEqual(self.spec(self.held("-N2 -w worker-2 --mem=0"))["batch"]["nodes"], {"all_memory": True, "required": ["worker-2"]})
 
     def test_named_output_files_are_written(self):
-        job, _, warnings = self.finished("#SBATCH -a 3 -o %j.out -e %A-%a.err\necho $SLURM_JOB_ID; echo error >&2")
-        self.assertEqual((self.cluster.read(f"{job}_3.out"), self.cluster.read(f"{job}-3.err")), (f"{job}_3\n", "error\n"))
-        self.assertIn("`SLURM_JOB_ID` has the form", warnings)
-
-    def test_an_output_file_that_cannot_be_opened_is_a_warning(self):
-        _, log, _ = self.finished("#SBATCH -o missing/out\necho result")
-        self.assertIn("missing/out", log)
-        self.assertTrue(log.endswith("result\n"), log)
+        job, _, _ = self.finished("#SBATCH -a 3 -o %j.out -e %A-%a.err\necho $SLURM_JOB_ID; echo error >&2")
+        self.assertEqual((self.cluster.read(f"{job}.out"), self.cluster.read(f"{job}-3.err")), (f"{job}\n", "error\n"))
 
     def test_a_script_that_calls_srun_runs_as_with_sbatch(self):
         text = "#SBATCH -N2 -J name\n#DRIGS -e OWN=own\necho $SLURM_JOB_NAME $WORD $OWN; srun hostname | sort"
@@ -335,23 +297,19 @@ class Submit(ScriptTest):
         self.assertEqual((log, warnings), ("name pear own\nworker-1\nworker-2\n", ""))
         self.assertEqual(self.cluster.read(f"slurm-{job}.out"), log)
 
-    def test_a_dry_run_names_the_mode_and_a_flag_chooses_it(self) -> None:
-        for body, flags, expected in [
-            ('echo "starting; srun is not used"', [], "drigs"),
-            ("srun true", [], "sbatch"),
-            ("bash inner.sh", ["--script-mode", "sbatch"], "sbatch"),
-            ("srun true", ["--script-mode", "drigs"], "drigs"),
+    def test_a_dry_run_says_whether_a_script_runs_as_with_sbatch(self) -> None:
+        for text, flags, expected in [
+            ('echo "starting; srun is not used"', [], False),
+            ("#SBATCH -J a\ntrue", [], True),
+            ("srun true", [], True),
+            ("bash inner.sh", ["--script-mode", "sbatch"], True),
         ]:
-            with self.subTest(body=body, flags=flags):
-                script = self.write(f"#SBATCH -J a#b\n{body}")
-                done = self.cluster.drigs("submit", "--dry-run", *flags, script)
-                self.assertRegex(done.stdout, f"Name +a\n(.*\n)*Script mode  {expected}: ")
-                self.assertIn("job.sh:2: the `#` after `a` starts a comment", done.stderr)
+            with self.subTest(text=text, flags=flags):
+                done = self.cluster.drigs("submit", "--dry-run", *flags, self.write(text))
+                self.assertEqual("sbatch: the script runs once" in done.stdout, expected)
+        done = self.cluster.drigs("submit", "--dry-run", self.write("#SBATCH -J a#b\ntrue"))
+        self.assertIn("job.sh:2: the `#` after `a` starts a comment", done.stderr)
         self.assertIn("only to a script", self.cluster.error("submit", "--script-mode", "sbatch", "--", "true"))
-
-    def test_srun_in_a_string_does_not_export_the_environment(self) -> None:
-        _, log, warnings = self.finished('#SBATCH -J plain\necho "a; srun b [$WORD]"', env={"WORD": "pear"})
-        self.assertEqual((log, warnings), ("a; srun b []\n", ""))
 
     def test_a_script_whose_tasks_need_several_nodes_runs_once(self):
         self.assertEqual(self.finished("#SBATCH -n8\necho $SLURM_TASKS_PER_NODE")[1], "4(x2)\n")

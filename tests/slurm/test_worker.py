@@ -96,25 +96,11 @@ class Launch(SlurmTest):
             self.assertRegex(self.cluster.drigs("explain", job).stdout, f"cannot open the {kind} file `.*no/file`: no such file")
         self.assertFalse((self.cluster.cwd / "ran").exists())
 
-    def test_nodes_that_each_run_the_script_share_its_output_file(self):
-        cluster = self.cluster
-        (cluster.cwd / "out").write_text("old\n")
-        os.utime(cluster.cwd / "out", (0, 0))
-        (cluster.cwd / "job.sh").write_text(f"#!/bin/sh\n#SBATCH -N2 -o out -e no/err\n{WAIT}; echo $DRIGS_NODE; echo error >&2\n")
-        job = cluster.submit("job.sh")
-        wait_for("both warnings", lambda: cluster.drigs("logs", job, check=False).stdout.count("no/err`: no such file") == 2)
-        (cluster.cwd / "go").touch()
-        cluster.wait_for_state(job, "COMPLETED")
-        self.assertCountEqual(cluster.read("out").split(), ["old", "0", "1"])
-
-    def test_a_file_that_only_one_node_writes_is_truncated(self):
-        cluster = self.cluster
-        for name in "node-0", "node-1", "ranks":
-            (cluster.cwd / name).write_text("old\n")
-        for directives, flags in ("-N2 -o node-%n", ()), ("-N1 --gres=gpu:2 -o ranks", ("--ranks", 2)):
-            (cluster.cwd / "job.sh").write_text(f"#!/bin/sh\n#SBATCH {directives}\necho new\n")
-            cluster.wait_for_state(cluster.submit(*flags, "job.sh"), "COMPLETED")
-        self.assertEqual([cluster.read(name) for name in ("node-0", "node-1", "ranks")], ["new\n", "new\n", "new\nnew\n"])
+    def test_the_output_file_is_truncated(self):
+        (self.cluster.cwd / "out").write_text("old\n")
+        (self.cluster.cwd / "job.sh").write_text("#!/bin/sh\n#SBATCH -N2 -o out\necho new\n")
+        self.cluster.wait_for_state(self.cluster.submit("job.sh"), "COMPLETED")
+        self.assertEqual(self.cluster.read("out"), "new\n")
 
     def test_a_full_disk_does_not_fail_the_job(self):
         job = self.cluster.sbatch("-o", "/dev/full", script="seq 100000")

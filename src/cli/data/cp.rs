@@ -37,6 +37,7 @@ use drigs_client::api::{ApiError, ErrorKind, TargetRef};
 use drigs_client::blob::{
     self, CopiedUpload, Source, Sources, StoredFiles, StoredFilter, Upload, Walked,
 };
+use drigs_core::model::own_directory::PARENT_FILES;
 use drigs_core::model::{AttemptId, BlobKind, JobId, TaskId, TaskState, UserName, counted};
 
 /// How long to wait for the artifacts of a job whose command has just ended.
@@ -259,7 +260,9 @@ fn parse_source(text: &str) -> Result<(JobArg, String), String> {
     let (target, path) = text.split_once(':').ok_or(
         "expected JOB:PATH, such as 12:out/model.pt; to send files to a job, use `drigs submit --files`, or for a running job `drigs ssh-config --install` and then `scp FILE 12.drigs:`",
     )?;
-    Ok((target.parse::<JobArg>().map_err(|error| error.to_string())?, path.to_owned()))
+    let path =
+        path.strip_prefix("../").map_or(path.to_owned(), |it| format!("{PARENT_FILES}/{it}"));
+    Ok((target.parse::<JobArg>().map_err(|error| error.to_string())?, path))
 }
 
 /// Copies from a running job's working directory on its workers. Returns `None` if the copy is one for [`copy_finished`].

@@ -115,7 +115,7 @@ async fn create(
 ) -> Result<(), Failure> {
     // The name is checked before a long upload.
     let source = DatasetSource::Command(command.unwrap_or_else(|| String::from("true")));
-    let mut new = NewDataset { name, source, shared, key: new_key() };
+    let mut new = NewDataset { name, source, shared, key: new_key(), contents: String::new() };
     new.check().map_err(|error| Failure::usage(error.message))?;
     let mut source_job = None;
     if let Some(path) = path {
@@ -138,6 +138,12 @@ async fn create(
             ));
         }
     } else if let Some(dir) = worker_path {
+        // On a machine that has the directory, its creator means that one.
+        let is_shared = crate::context::platform::Platform::current()?
+            == crate::context::platform::Platform::Linux;
+        let contents = (is_shared && dir.starts_with('/'))
+            .then(|| drigs_client::dataset_contents::Contents::read(dir.as_ref(), None));
+        new.contents = contents.and_then(Result::ok).map(|it| it.encode()).unwrap_or_default();
         new.source = DatasetSource::Path(dir);
     }
     let created = session.api.create_dataset(owner.clone(), new).await;

@@ -226,6 +226,13 @@ fn job(
     line("Command", command(spec));
     line("Directory", spec.working_dir.clone().unwrap_or_default());
     line("Submitted in", context(submit_context::SUBMIT_DIR).unwrap_or_default());
+    line(
+        "Project path",
+        spec.project_path()
+            .filter(|_| spec.has_files())
+            .map(|it| it.display().to_string())
+            .unwrap_or_default(),
+    );
     line("Virtual env", context(submit_context::VIRTUAL_ENV).unwrap_or_default());
     line("Conda env", context(submit_context::CONDA_PREFIX).unwrap_or_default());
     line("Umask", context(submit_context::UMASK).unwrap_or_default());
@@ -261,6 +268,7 @@ fn job(
         .flat_map(|it| output_files::rows(it, screen))
         .for_each(|it| line("Output files", it));
     line("Environment", submit_context::variable_names(spec).join(" "));
+    line("Not exported", drigs_core::model::exports::LeftBehind::of_job(spec).lines().join(", "));
     if !detail.task_list.is_empty() {
         text.push('\n');
         text.push_str(&tasks(&detail.task_list, gpus, spec.sweep.as_deref(), screen));

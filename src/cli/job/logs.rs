@@ -1,7 +1,7 @@
 //! `drigs logs ID`: prints or follows a job's output.
 
 mod all;
-mod attempts;
+pub(super) mod attempts;
 mod prefixed;
 mod ranks;
 

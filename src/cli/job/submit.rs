@@ -19,12 +19,12 @@ use crate::context::signals::{Signals, killed_by};
 use crate::data::artifacts::input_warning;
 use crate::job::lookup;
 use crate::slurm::{
-    script::{self, SlurmScript},
+    script::{self, Mode, SlurmScript},
     translation::Submitter,
 };
 use crate::{Failure, Format, Screen, Session, attach::services, job::wait};
 use drigs_client::api::{Api, ApiError, Consistency, ErrorKind, SubmitRequest, Submitted, json};
-use drigs_client::spec::{self, Draft, InputError, Span, SpecFlags, SubmitContext, sbatch::Mode};
+use drigs_client::spec::{self, Draft, InputError, Span, SpecFlags, SubmitContext};
 use drigs_core::model::{IdempotencyKey, JobId, JobSpec, UserName, check_user, submit_context};
 
 pub use self::prepared::Prepared;
@@ -49,7 +49,7 @@ pub struct SubmitArgs {
 
     #[command(flatten)]
     send: SendArgs,
-    /// How a script runs [default: sbatch if the script calls srun, otherwise drigs]
+    /// Run a script as sbatch does, even if it has no #SBATCH line and does not call srun itself
     #[arg(long, value_enum, value_name = "MODE")]
     script_mode: Option<Mode>,
     /// Submit as this user
@@ -93,8 +93,8 @@ const DETAILS: &str = "
 
 A script can set flags in `#DRIGS` lines (`#DRIGS -G 2 -t 1h`) or `#SBATCH` lines.
 Command-line flags override them.
-The job gets your umask and your active venv or conda environment. Without an upload, it runs in your directory,
-with variables such as PATH, PYTHONPATH and HF_HOME. Pass other variables with -e or --export.";
+The job gets your umask, your active venv or conda environment, and your exported variables. Credentials and
+settings of your machine stay behind, unless -e names them. Without an upload, the job runs in your directory.";
 
 fn key(text: &str) -> Result<String, String> {
     match text.is_empty() || text.len() > 200 || text.chars().any(char::is_control) {
@@ -139,12 +139,14 @@ pub async fn check_gpus(text: Option<&str>, api: &dyn Api) -> Result<(), Failure
     }
 }
 
-/// Submits the job and prints any warnings, but not the job's ID. Returns `None` after printing a dry run.
+/// Submits the job and prints any warnings, but not the job's ID. Returns `None` after printing a dry run. `adapt` can change
+/// the job first.
 ///
 /// # Errors
 /// The job is invalid or rejected, or its files cannot be uploaded.
 pub async fn submit(
     args: &SubmitArgs,
+    adapt: &mut dyn FnMut(&mut JobSpec),
     session: &mut Session<'_>,
 ) -> Result<Option<Submitted>, Failure> {
     let (mut jobs, warnings) = prepare(args, session).await?;
@@ -152,6 +154,7 @@ pub async fn submit(
         let message = "this command takes one job, but the file has several YAML documents; use `drigs submit`";
         return Err(second.error(message).into());
     }
+    adapt(&mut jobs[0].0.spec);
     send(&args.send, jobs.remove(0).0, args.owner(), warnings, session).await
 }
 
@@ -294,6 +297,9 @@ async fn wait_for(jobs: &[JobId], session: &mut Session<'_>) -> Result<(), Failu
     wait::print_warnings(&finished, session);
     for job in &finished {
         session.screen.note(wait::summary(job));
+        if finished.len() == 1 {
+            wait::print_left_behind(job, session).await;
+        }
     }
     wait::exit_status(&finished)
 }
@@ -396,6 +402,9 @@ async fn read(
     }
     let mut translation = slurm.translate(submitter).await?;
     let mut prepared = Prepared::new(std::mem::take(&mut translation.draft), env)?;
+    if prepared.leaves_this_directory() {
+        translation.use_relative_paths();
+    }
     let warnings = script::complete(translation, &mut prepared.spec)?;
     Ok((one(prepared), warnings))
 }

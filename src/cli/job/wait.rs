@@ -156,6 +156,20 @@ pub fn print_warnings(jobs: &[JobView], session: &mut Session<'_>) {
     session.screen.warn(jobs.iter().flat_map(|job| &job.warnings));
 }
 
+/// Names the exported variables that a failed job did not get, because it may have needed one.
+pub async fn print_left_behind(job: &JobView, session: &mut Session<'_>) {
+    if job.status == drigs_core::model::TaskState::Failed
+        && let Ok(detail) = session.api.job(job.job_id, session.consistency).await
+    {
+        let lines = drigs_core::model::exports::LeftBehind::of_job(&detail.spec).lines();
+        if !lines.is_empty() {
+            session
+                .screen
+                .note(format!("not exported: {}; `-e NAME` passes one", lines.join(", ")));
+        }
+    }
+}
+
 /// Formats the job's outcome as one line.
 pub fn summary(job: &JobView) -> String {
     let text = format!("job {} {}", job.job_id, job.status);

@@ -1,19 +1,9 @@
 //! The fuzz targets for the Slurm adapter's parsers.
 
-use super::options::{Opt, Options, Program};
+use super::options::{Opt, Options};
 use super::pattern::{self, BatchNames};
 use super::resources::Demand;
-use super::{constraint, container, hostlist, script, srun, timing};
-use drigs_client::spec::{self, Draft};
-
-/// Reads a script as `drigs submit --script-mode drigs` does.
-pub fn draft(text: &str) -> Option<Draft> {
-    let mut options = Options::new(Program::Sbatch);
-    let script = spec::read_script_with("job.sh", text, &[], &|_| None, &mut |setting, span| {
-        script::take_option(setting, span, &mut options)
-    });
-    script.ok().map(|script| script.draft)
-}
+use super::{constraint, container, hostlist, srun, timing};
 
 /// Reads the `srun` commands, the `#SBATCH` lines, and the option values that need neither a cluster nor a file.
 pub fn directives(text: &str) {

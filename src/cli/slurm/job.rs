@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crate::Failure;
 use crate::context::platform::Platform;
-use crate::job::submit::context::{Origin, capture};
+use crate::job::submit::context::{capture, identify};
 use crate::slurm::context::{Context, now, warn};
 use crate::slurm::options::{Opt, Options, Program};
 use crate::slurm::translation::{Submitter, Translation};
@@ -99,7 +99,7 @@ async fn build(
     let mut spec = spec.map_err(|error| Failure::failed(error.to_string()))?;
     translation.complete(&mut spec)?;
     if Platform::current()? == Platform::Linux {
-        Origin::DIRECTORY.record(&mut spec)?;
+        identify(&mut spec)?;
     }
     let read = |path: &Path| launchers::read_shared(&spec, path);
     translation.warnings.extend(launchers::script_warning(&spec, &read));

@@ -56,12 +56,6 @@ pub fn environment() -> io::Result<BTreeMap<OsString, OsString>> {
     Ok(bytes.split(|byte| *byte == 0).skip(1).filter_map(pair).into_map())
 }
 
-/// Whether a command starts bash as a login shell, as for a script with `#!/bin/bash -l`.
-pub fn is_login_bash(command: &[&str]) -> bool {
-    let words: Vec<String> = command.iter().copied().map(str::to_owned).collect();
-    Bash::parse(&words, &|_| None).is_some_and(|bash| bash.is_login)
-}
-
 /// If `command` starts bash as a login shell, changes it to put the directory `commands` on the path after the profile, which may
 /// replace the path. Returns the `BASH_ENV` that the changed command needs. `variable` reads the command's environment.
 pub fn keep_on_path(

@@ -7,7 +7,7 @@ use crate::slurm::context::{VERSION, print, warn};
 use drigs_client::spec::Span;
 use drigs_client::spec::sbatch::directives::{self, Directive};
 use drigs_client::spec::sbatch::getopt::{self, Setting};
-use drigs_client::spec::sbatch::{Definition, Mode, Support, Value};
+use drigs_client::spec::sbatch::{Definition, Support, Value};
 use drigs_core::model::text::whole_number;
 
 pub use drigs_client::spec::sbatch::{Opt, Program};
@@ -72,7 +72,7 @@ impl Options {
         let (mut options, mut warnings) = (Options::new(Program::Sbatch), Vec::new());
         for (number, line) in directives::header(text) {
             let span = Span::new(format!("{file}:{number}"));
-            let directive = Directive::parse(line, &span, Mode::Sbatch)
+            let directive = Directive::parse(line, &span)
                 .map_err(|error| Failure::new(INVALID_OPTION, error.to_string()))?
                 .unwrap_or_default();
             for Setting { option, value } in directive.settings {

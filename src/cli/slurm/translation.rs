@@ -325,7 +325,7 @@ fn mail(options: &Options) -> Result<(Draft, Vec<String>), Failure> {
     for option in [Opt::MailType, Opt::MailUser] {
         let Some(value) = options.text(option) else { continue };
         let span = Span::new(options.place(option));
-        let read = spec::read_sbatch_option(&Setting { option, value: value.to_owned() }, &span);
+        let read = spec::read_mail_option(&Setting { option, value: value.to_owned() }, &span);
         let (part, ignored) = read.map_err(|error| Failure::failed(error.to_string()))?;
         draft = part.over(draft);
         // As in Slurm, the job runs even if the cluster sends no mail.

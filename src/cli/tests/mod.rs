@@ -468,6 +468,7 @@ fn submissions() {
         exit 3
         ? submit ["sh", "-c", "exit 3"] as ada
         ? wait [JobId(12)]
+        ? job 12
     "#]],
     );
     check(

@@ -41,6 +41,7 @@ pub mod search;
 pub mod secret;
 pub mod services;
 pub mod stamps;
+pub mod stdio;
 pub mod step;
 pub mod stream;
 pub mod write_key;

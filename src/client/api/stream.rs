@@ -32,6 +32,8 @@ pub enum StreamTarget {
     Files(String),
     /// The attempt's output files, also after it has ended.
     Output(super::output_files::WorkerRequest),
+    /// The standard streams that the attempt [relays](super::stdio), also after it has ended.
+    Stdio,
 }
 
 /// A request to open a stream to a running attempt.
@@ -94,7 +96,7 @@ impl StreamTarget {
 
     /// Whether the target outlasts the attempt's processes.
     pub fn is_on_disk(&self) -> bool {
-        matches!(self, StreamTarget::Files(_) | StreamTarget::Output(_))
+        matches!(self, StreamTarget::Files(_) | StreamTarget::Output(_) | StreamTarget::Stdio)
     }
 }
 

@@ -1,5 +1,4 @@
-//! Reads a [`DirectoryId`], and a path's [`Access`], with the effective rights of the calling thread. Both block on a file system that
-//! does not answer.
+//! Reads a [`DirectoryId`] with the effective rights of the calling thread. That blocks on a file system that does not answer.
 
 use std::{
     ffi::CString,
@@ -20,7 +19,7 @@ use rustix::{
 };
 
 use crate::proc::{self, MountInfo};
-use drigs_core::model::{Access, DirectoryId, Storage};
+use drigs_core::model::{DirectoryId, Storage};
 
 /// The magic numbers of ext2 to ext4, XFS, Btrfs, ZFS, F2FS, bcachefs, OverlayFS and SquashFS. See `statfs(2)`.
 const DISKS: [u32; 8] = [
@@ -76,7 +75,7 @@ pub fn read(path: &str) -> io::Result<DirectoryId> {
         source: source.flatten().unwrap_or_default(),
         changed: change_time(&status),
         is_writable: is_writable(&inside),
-        allows_copies: false,
+        ..DirectoryId::default()
     })
 }
 
@@ -92,21 +91,9 @@ fn kernel_start() -> io::Result<u64> {
     Ok(Some(change_time(&file.metadata()?)).filter(|it| it % 1_000_000 != 0).unwrap_or(0))
 }
 
-pub fn access(path: &str) -> Access {
-    let path = Path::new(path);
-    match fs::metadata(path) {
-        Ok(status) if status.is_dir() && !path.join(".").is_dir() => Access::None,
-        Ok(_) if is_writable(path) => Access::Write,
-        Ok(_) => Access::Read,
-        Err(_) if path.ancestors().find(|it| it.exists()).is_some_and(is_writable) => {
-            Access::Create
-        }
-        Err(_) => Access::None,
-    }
-}
-
+/// Whether the calling thread may write to `path`.
 #[expect(unsafe_code)]
-fn is_writable(path: &Path) -> bool {
+pub fn is_writable(path: &Path) -> bool {
     match accessat(CWD, path, rustix::fs::Access::WRITE_OK, AtFlags::EACCESS) {
         // Before Linux 5.8, the kernel checks only the real ids. A thread that took them could be signalled by that user.
         Err(Errno::NOSYS) => {

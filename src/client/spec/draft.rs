@@ -93,11 +93,10 @@ impl Draft {
             (None, Some(_)) => Backend::Distributed,
             (None, None) => Backend::Native,
         });
-        if let Some(slurm) = &self.slurm {
-            let variables = slurm.variables(&spec, spec.env.get(SUBMIT_DIR));
-            spec.env = Merge::merge(spec.env, variables);
+        if self.empty_dir == Some(true) && (spec.has_files() || spec.working_dir.is_some()) {
+            return Err(self.error("empty_dir", "cannot be combined with an upload or --chdir, which also give the job its directory"));
         }
-        if spec.request.gpus.count == 0 || self.slurm.is_some() {
+        if spec.request.gpus.count == 0 {
             spec.env.remove(DEFAULT_CPUS);
         } else if !names_cpus {
             spec.env.entry(DEFAULT_CPUS.to_owned()).or_insert_with(|| String::from("1"));
@@ -237,11 +236,9 @@ impl Draft {
 
     /// Finalizes the job's notification settings, and removes them if the user chose no events: with `--notify none`, or with
     /// `#SBATCH --mail-user` but no `--mail-type`.
-    ///
-    /// For a Slurm script, notifications are optional by default, so that a cluster without a mail server still accepts the job.
     fn resolve_notifications(&self, spec: &mut JobSpec) {
         let Some(notify) = &mut spec.notify else { return };
-        notify.optional = self.notify_optional.unwrap_or(self.slurm.is_some());
+        notify.optional = self.notify_optional == Some(true);
         if notify.on.is_empty() && (notify.optional || self.notify.is_some()) {
             spec.notify = None;
         }

@@ -24,13 +24,13 @@ use crate::spec::{
     format,
     node::{Node, Value},
     notify, project, remote,
-    slurm::Slurm,
     value::{self, Begin, Gpus, Nodes, Parsed},
 };
 use drigs_core::model::{
     Array, Backend, Bytes, ComputeCapability, Condition, Container, CudaVersion, DatasetUse,
     Dependencies, Dependency, Input, JobSpec, Launcher, LostAfter, MilliCpus, Millis, Notice,
-    NotifyEvent, Pull, QueueName, RetryCause, TreeRef, WorkerName, submit_context::Export,
+    NotifyEvent, Pull, QueueName, RetryCause, TreeRef, WorkerName, own_directory,
+    submit_context::{EMPTY_DIRECTORY, Export},
 };
 
 // Headings in `--help`.
@@ -186,13 +186,17 @@ job_fields! {
             .custom_flag(EXECUTION, "-e --env NAME[=VALUE]", set_variable)
             .clap(|arg| arg.action(ArgAction::Append))
             .apply(|spec, variable| spec.env.extend([variable]));
-        /// Environment variables to pass: ALL, NONE, or a list such as ALL,HF_HOME=/data. Defaults to the active venv or conda environment.
+        /// Environment variables to pass: ALL, NONE, or a list such as ALL,HF_HOME=/data. By default, the job gets those that you have exported, except credentials and settings of your machine.
         export: Option<Export> => custom_flag(EXECUTION, "--export LIST", set_export);
-        /// Working directory. Defaults to the current directory, if it exists on the worker.
+        /// Working directory. Defaults to the current directory.
         working_dir: Option<String> => flag(EXECUTION, "-C --chdir DIR", value::text)
             .help("Working directory, as an absolute path.")
             .node_key("execution.working_dir", Kind::Text, Node::text)
             .write(|spec| json!(spec.working_dir));
+        /// Run in a new, empty directory on any worker, instead of the current directory.
+        empty_dir: Option<bool> => flag(EXECUTION, "--empty-dir", value::switch)
+            .node_key("empty_dir", Kind::Bool, Node::boolean)
+            .apply(set_empty_dir);
         /// Upload a file or directory, such as `.`, and run the job in a copy (repeatable).
         files: Vec<String> => repeated_flag(EXECUTION, "--files PATH", value::text)
             .help("Files and directories to upload. Only supported by `drigs submit`.")
@@ -268,8 +272,6 @@ job_fields! {
         checkpoint: CheckpointDraft;
         remote: RemoteDraft;
         project: ProjectDraft;
-        /// Slurm settings, if the job is a script with `#SBATCH` lines.
-        slurm: Option<Slurm>;
         /// Maps each job field's name to the flag or line that set it, so that a validation error can point there.
         places: BTreeMap<&'static str, Span>;
     }
@@ -586,6 +588,12 @@ fn read_sweep(draft: &mut Draft, node: &Node) -> Result<(), InputError> {
         draft.sweep.insert(name.clone(), values.texts()?);
     }
     Ok(())
+}
+
+fn set_empty_dir(spec: &mut JobSpec, enabled: bool) {
+    if enabled {
+        spec.env.insert(EMPTY_DIRECTORY.to_owned(), own_directory::ASKED.to_owned());
+    }
 }
 
 fn set_discard_output(spec: &mut JobSpec, enabled: bool) {

@@ -62,6 +62,16 @@ pub fn pack_if_small(selection: &Selection) -> Result<Option<Files>, String> {
             appended => appended.map_err(|error| read_error(path, &error))?,
         }
     }
+    for name in &selection.empty_directories {
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(tar::EntryType::Directory);
+        header.set_mode(0o755);
+        header.set_size(0);
+        match archive.append_data(&mut header, name, io::empty()) {
+            Err(error) if is_full(&error) => return Ok(None),
+            appended => appended.map_err(archive_error)?,
+        }
+    }
     let buffer = match archive.into_inner().and_then(zstd::Encoder::finish) {
         Err(error) if is_full(&error) => return Ok(None),
         finished => finished.map_err(archive_error)?,

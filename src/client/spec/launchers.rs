@@ -50,7 +50,8 @@ pub fn running_warning(spec: &JobSpec, nodes: u32, connected: u32) -> Option<Str
     if shape.repeats_on_a_node {
         return Some(shape.repeated(name));
     }
-    (shape.has_several_nodes && connected == 1).then(|| shape.unconnected(name))
+    (shape.has_several_nodes && connected == 1)
+        .then(|| shape.unconnected(name, shape.has_rendezvous()))
 }
 
 /// Whether a job that named no CPUs starts a launcher, whose ranks should divide the job's threads. `read` is as for
@@ -124,7 +125,9 @@ impl<'a> Shape<'a> {
         if self.repeats_on_a_node {
             return Some(self.repeated(name));
         }
-        if spec.launcher() == Launcher::Command {
+        // For one process, Accelerate runs the program without `torchrun`.
+        let uses_torchrun = call.program == Program::Torchrun || spec.request.gpus.count > 1;
+        if spec.launcher() == Launcher::Command || self.has_rendezvous() && uses_torchrun {
             return self.conflict(call).map(|option| format!(
                 "the option `--{option}` of {name} keeps the job's nodes from training together; remove it, because DRIGS sets the nodes and their ranks"
             ));
@@ -136,12 +139,19 @@ impl<'a> Shape<'a> {
         let has_variables = variable_names(spec).contains(&"PET_NNODES")
             || spec.command.iter().any(|word| word.contains("PET_NNODES"));
         (!is_a_rank && !has_variables && !call.may_connect()).then(|| {
-            let warning = self.unconnected(name);
+            let warning = self.unconnected(name, false);
             match self.conflict(call) {
                 Some(option) => format!("{warning}, and remove `--{option}`"),
                 None => warning,
             }
         })
+    }
+
+    /// Whether the command gets the variables from which `torchrun` learns the nodes.
+    fn has_rendezvous(&self) -> bool {
+        let is_plain =
+            self.spec.backend != Backend::Distributed && self.spec.batch().steps.is_none();
+        is_plain || self.spec.launcher() == Launcher::Command
     }
 
     /// Returns an option of the call that overrides a variable of [`Launcher::Command`] with a value that cannot be right.
@@ -150,7 +160,9 @@ impl<'a> Shape<'a> {
         let number = |option| call.value(option)?.parse::<u32>().ok();
         let differs = |option, expected| number(option).is_some_and(|it| it != expected);
         let is_local = |it: &str| it.starts_with("localhost") || it.starts_with("127.");
-        let ranks = spec.world_size() / spec.nodes().max(1);
+        // Without `--launcher command`, the launcher chooses the number of ranks.
+        let ranks =
+            (spec.launcher() == Launcher::Command).then(|| spec.world_size() / spec.nodes().max(1));
         let conflicts = match call.program {
             Program::Torchrun => vec![
                 ("standalone", call.has("standalone")),
@@ -163,8 +175,11 @@ impl<'a> Shape<'a> {
                     && !call.value("num_machines").is_some_and(|it| it.contains('$'));
                 vec![
                     ("machine_rank", !counts_one_node && number("machine_rank").is_some()),
-                    ("num_processes", counts_one_node && differs("num_processes", ranks)),
-                    ("cpu", ranks > 1 && call.has("cpu")),
+                    (
+                        "num_processes",
+                        counts_one_node && ranks.is_some_and(|it| differs("num_processes", it)),
+                    ),
+                    ("cpu", ranks != Some(1) && call.has("cpu")),
                 ]
             }
             Program::Deepspeed => Vec::new(),
@@ -184,15 +199,11 @@ impl<'a> Shape<'a> {
         }
     }
 
-    fn unconnected(&self, name: &str) -> String {
-        let remedy = match (self.spec.launcher(), &self.spec.batch().steps) {
-            (Launcher::Command, _) => {
-                String::from("remove its options `--standalone` and `--nnodes`")
-            }
-            (Launcher::Drigs | Launcher::Torchrun, None) => format!("use {FLAG}"),
-            (Launcher::Drigs | Launcher::Torchrun, Some(_)) => {
-                String::from("submit the script with `drigs submit --launcher command`")
-            }
+    fn unconnected(&self, name: &str, has_rendezvous: bool) -> String {
+        let remedy = match self.spec.batch().steps {
+            _ if has_rendezvous => String::from("remove its options `--standalone` and `--nnodes`"),
+            None => format!("use {FLAG}"),
+            Some(_) => String::from("submit the script with `drigs submit --launcher command`"),
         };
         format!(
             "the job starts {name} on each node without the other nodes, so each would train separately; to train together, {remedy}"
@@ -430,7 +441,7 @@ mod tests {
         ] {
             check(&spec(RANKS, command), REPEATED);
             check(&spec("-G 2 --launcher torchrun", command), REPEATED);
-            check(&spec(NODES, command), SEPARATE);
+            check(&spec(NODES, command), None);
             check(&spec(ASKED, command), None);
             check(&spec("-G 2", command), None);
         }
@@ -463,10 +474,11 @@ mod tests {
             (NODES, "accelerate launch --num_machines 2 --machine_rank $DRIGS_NODE a.py", None),
             (NODES, "deepspeed --hostfile hosts a.py", None),
             (NODES, "deepspeed a.py", Some("with `python`")),
-            (NODES, "torchrun --nnodes 1 a.py", Some("and remove `--nnodes`")),
-            (NODES, "torchrun --standalone a.py", Some("and remove `--standalone`")),
+            (NODES, "torchrun --nnodes 1 a.py", Some("`--nnodes`")),
+            (NODES, "torchrun --standalone a.py", Some("`--standalone`")),
             ("-N 2 -e PET_NNODES=2", "torchrun a.py", None),
-            ("-N any -G 4", "torchrun a.py", SEPARATE),
+            ("-N any -G 4", "torchrun a.py", None),
+            ("-N 2 -G 2", "accelerate launch a.py", SEPARATE),
             // With one rank on each node, the launcher also runs once there.
             ("-N 2 -G 2 --backend distributed", "torchrun --nnodes 2 a.py", None),
             ("-N 2 -G 2 --backend distributed", "torchrun a.py", SEPARATE),
@@ -517,7 +529,7 @@ mod tests {
         let found =
             |flags, nodes, connected| running_warning(&spec(flags, "make"), nodes, connected);
         assert!(found(RANKS, 1, 1).unwrap().contains("once for each of its 2 ranks"));
-        assert!(found(NODES, 2, 1).unwrap().contains("--launcher command"));
+        assert!(found(NODES, 2, 1).unwrap().contains("--standalone"));
         assert!(found(ASKED, 2, 1).unwrap().contains("--standalone"));
         assert_eq!([found(NODES, 2, 2), found("-N any -G 4", 1, 1)], [None, None]);
     }

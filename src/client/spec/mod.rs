@@ -31,7 +31,6 @@ mod resume;
 pub mod sbatch;
 mod script;
 pub mod shell;
-mod slurm;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod update;
@@ -52,10 +51,7 @@ pub use self::remote::input;
 pub use self::rerun::Rerun;
 pub use self::resume::Checkpoints;
 pub use self::script::read_script;
-pub use self::script::{
-    drigs_directive, read_sbatch_option, read_script_with, read_script_with_ids,
-};
-pub use self::slurm::reads_variable;
+pub use self::script::{drigs_directive, read_mail_option, read_script_with_ids};
 pub use self::update::{Syntax, UpdateDraft, time_limit};
 pub use self::value::{Begin, begin, nonzero_seconds, past_time, priority, seconds};
 pub use self::value::{Nodes, array, signal};

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use crate::spec::{Draft, InputError, Span, read_file, to_job_file};
 use drigs_core::model::submit_context::{
-    DEFAULT_CPUS, SCRIPT, SUBMIT_DIR,
+    DEFAULT_CPUS, EMPTY_DIRECTORY, RELAYED_STREAMS, SCRIPT, SUBDIRECTORY, SUBMIT_DIR,
     script::{self, ScriptCommand},
 };
 use drigs_core::model::{
@@ -62,7 +62,7 @@ impl Rerun<'_> {
         script::original_path(
             spec.env.get(SCRIPT)?,
             self.original.env.get(SUBMIT_DIR).or(Some(&root)),
-            Some(""),
+            Some(spec.subdirectory().unwrap_or_default()),
         )
     }
 
@@ -127,7 +127,12 @@ impl Rerun<'_> {
             base.env.remove(SCRIPT);
             base.env.remove(DEFAULT_CPUS);
         }
+        base.env.remove(RELAYED_STREAMS);
+        if has_new_files || changes.working_dir.is_some() {
+            base.env.remove(EMPTY_DIRECTORY);
+        }
         if has_new_files {
+            base.env.remove(SUBDIRECTORY);
             (base.remote.files, base.remote.file_times) = (None, None);
             (base.project.history, base.project.left_out) = (None, Vec::new());
             (base.project.commit, base.project.dirty, base.project.min_cuda) = (None, None, None);

@@ -1,24 +1,18 @@
-//! Parses job scripts with `#DRIGS` or `#SBATCH` directives. The script is stored in the job, so it needs no shared file system
+//! Parses job scripts and their `#DRIGS` directives. The script is stored in the job, so it needs no shared file system
 //! and later edits have no effect.
 
 use crate::spec::{
     Draft, InputError, MAX_TEXT, Span, SpecFlags,
     builder::Environment,
     names::Ids,
-    sbatch::{
-        Mode, Opt, Support,
-        directives::{self, Directive},
-        flags::translate,
-        getopt::Setting,
-    },
-    slurm::{self, Slurm},
+    sbatch::{directives, getopt::Setting, mail},
 };
 use drigs_core::model::{
     Bytes, JobSpec,
     submit_context::script::{ScriptCommand, normalize},
 };
 
-/// Maximum number of words in all directives of a script, counting each `#DRIGS` or `#SBATCH` too.
+/// Maximum number of words in all directives of a script, counting each `#DRIGS` too.
 const MAX_DIRECTIVE_WORDS: usize = 2000;
 
 /// A parsed job script, with warnings for the user.
@@ -38,19 +32,7 @@ pub fn read_script(
     args: &[String],
     environment: Environment<'_>,
 ) -> Result<Script, InputError> {
-    read_script_with(file, text, args, environment, &mut |_, _| true)
-}
-
-/// Parses a job script like [`read_script`], but lets the caller handle some `#SBATCH` options itself. The callback `select`
-/// receives each option with its location, and returns whether this function should still translate it to DRIGS flags.
-pub fn read_script_with(
-    file: &str,
-    text: &str,
-    args: &[String],
-    environment: Environment<'_>,
-    select: &mut dyn FnMut(&Setting, &Span) -> bool,
-) -> Result<Script, InputError> {
-    read(file, text, args, environment, select, None)
+    read(file, text, args, environment, None)
 }
 
 /// Like [`read_script`], and accepts the names of jobs in `#DRIGS` lines.
@@ -64,7 +46,7 @@ pub fn read_script_with_ids(
     environment: Environment<'_>,
     ids: Ids<'_>,
 ) -> Result<Script, InputError> {
-    read(file, text, args, environment, &mut |_, _| true, Some(ids))
+    read(file, text, args, environment, Some(ids))
 }
 
 fn read(
@@ -72,7 +54,6 @@ fn read(
     text: &str,
     args: &[String],
     environment: Environment<'_>,
-    select: &mut dyn FnMut(&Setting, &Span) -> bool,
     mut ids: Option<Ids<'_>>,
 ) -> Result<Script, InputError> {
     if text.len() > MAX_TEXT.min(JobSpec::MAX_WORD) {
@@ -82,7 +63,6 @@ fn read(
     let text = &normalize(text);
     let name = file.rsplit('/').next().unwrap_or(file);
     let mut script = Script { draft: Draft::default(), warnings: Vec::new() };
-    let mut slurm: Option<Slurm> = None;
     let mut word_count = 0;
     for (number, line) in directives::header(text) {
         let span = Span::new(format!("{file}:{number}"));
@@ -95,47 +75,33 @@ fn read(
                 false => Ok(()),
             }
         };
-        let words = if let Some(rest) = drigs_directive(line) {
-            let words = shlex::split(rest).ok_or_else(|| span.error("unclosed quote"))?;
-            count(words.len())?;
-            let warnings = SpecFlags::parse(&words, &span, ids.is_some())?.warnings().into_iter();
-            script.warnings.extend(warnings.map(|warning| format!("{span}: {warning}")));
-            words
-        } else if let Some(mut directive) = Directive::parse(line, &span, Mode::Drigs)? {
-            count(directive.word_count)?;
-            directive.settings.retain(|setting| select(setting, &span));
-            to_flags(directive, &span, slurm.get_or_insert_default(), &mut script.warnings)
-        } else {
-            continue;
-        };
-        let flags = match ids.as_mut().filter(|_| drigs_directive(line).is_some()) {
-            Some(ids) => SpecFlags::parse(&words, &span, true)?.with_ids(ids),
+        let Some(rest) = drigs_directive(line) else { continue };
+        let words = shlex::split(rest).ok_or_else(|| span.error("unclosed quote"))?;
+        count(words.len())?;
+        let flags = SpecFlags::parse(&words, &span, ids.is_some())?;
+        script
+            .warnings
+            .extend(flags.warnings().into_iter().map(|warning| format!("{span}: {warning}")));
+        let flags = match ids.as_mut() {
+            Some(ids) => flags.with_ids(ids),
             None => SpecFlags::from_directive(&words, &span)?,
         };
         let at = |flag: &'static str| Span::new(format!("{span}: {flag}"));
         // As in Slurm, a later directive overrides an earlier one.
         script.draft = flags.into_draft(environment, at)?.over(script.draft);
     }
-    if let Some(slurm) = &mut slurm {
-        slurm.reads_tasks = ["SLURM_NTASKS", "SLURM_NTASKS_PER_NODE"]
-            .iter()
-            .any(|name| slurm::reads_variable(text, name));
-        let warnings = slurm::warnings(text).into_iter();
-        script.warnings.extend(warnings.map(|(line, warning)| format!("{file}:{line}: {warning}")));
-    }
-    script.draft.slurm = slurm;
     script.draft.name.get_or_insert_with(|| name.to_owned());
     script.draft.command = Some(ScriptCommand { name, text, args }.encode());
     script.draft.places.insert("command", Span::new(file));
     Ok(script)
 }
 
-/// Translates an `sbatch` option that has a DRIGS flag. Also returns warnings about the parts of its value that are ignored.
-pub fn read_sbatch_option(
+/// Translates one of the mail options of `sbatch`. Also returns warnings about the parts of its value that are ignored.
+pub fn read_mail_option(
     setting: &Setting,
     span: &Span,
 ) -> Result<(Draft, Vec<String>), InputError> {
-    let translated = translate(setting).unwrap_or_default();
+    let translated = mail::translate(setting);
     let flags = SpecFlags::from_directive(&translated.flags, span)?;
     Ok((flags.into_draft(&|_| None, |_| span.clone())?, translated.warnings))
 }
@@ -143,34 +109,4 @@ pub fn read_sbatch_option(
 /// Returns the flags of a `#DRIGS` line, or `None` for any other line.
 pub fn drigs_directive(line: &str) -> Option<&str> {
     line.strip_prefix("#DRIGS").filter(|rest| rest.is_empty() || rest.starts_with([' ', '\t']))
-}
-
-/// Returns the flags for an `#SBATCH` line. Records its task counts in `slurm`, and adds a warning for each option without a flag.
-fn to_flags(
-    directive: Directive,
-    span: &Span,
-    slurm: &mut Slurm,
-    warnings: &mut Vec<String>,
-) -> Vec<String> {
-    warnings.extend(directive.warnings);
-    let mut flags = Vec::new();
-    for setting in &directive.settings {
-        if let Some(translated) = translate(setting) {
-            flags.extend(translated.flags);
-            warnings.extend(translated.warnings.iter().map(|warning| format!("{span}: {warning}")));
-            continue;
-        }
-        match setting.option {
-            Opt::Ntasks => slurm.tasks = setting.value.parse().ok(),
-            Opt::NtasksPerNode => slurm.tasks_per_node = setting.value.parse().ok(),
-            _ => {}
-        }
-        let reason = match setting.option.definition().support {
-            Support::Accepted => continue,
-            Support::Used => "submit the script with `drigs slurm sbatch` to apply it",
-            Support::Warned(reason) | Support::Refused(reason) => reason,
-        };
-        warnings.push(format!("{span}: `--{}` is ignored: {reason}", setting.option.name()));
-    }
-    flags
 }

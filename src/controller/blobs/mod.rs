@@ -15,6 +15,7 @@ pub(super) mod backup;
 mod backend;
 mod boards;
 mod config;
+mod dataset_contents;
 mod directory;
 mod grants;
 mod index;

@@ -12,7 +12,7 @@ use drigs_client::api::{
     ApiError,
     blob::{PackageAnswer, PackageQuery},
 };
-use drigs_core::model::{AttemptId, Job, JobId, PackageList, WorkerId};
+use drigs_core::model::{AttemptId, Dataset, Job, JobId, PackageList, WorkerId};
 use drigs_core::state::Command;
 
 /// Time after which the other attempts resolve too, because the first may be unable to reach the index.
@@ -35,6 +35,9 @@ impl Resolvers {
         worker: WorkerId,
         query: PackageQuery,
     ) -> Result<PackageAnswer, ApiError> {
+        if query.key.starts_with(Dataset::CONTENTS_KEY) {
+            return super::dataset_contents::answer(replica, worker, query).await;
+        }
         let PackageQuery { attempt, key, proposal, .. } = query;
         let own = |job: &Job| PackageAnswer {
             list: job.package_list(&key).cloned(),

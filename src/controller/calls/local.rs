@@ -137,7 +137,16 @@ impl LocalApi {
                 Reply::SubmitBatch(Box::pin(changes.submit_batch(requests)).await?)
             }
             Call::ListJobs { filter, .. } => Reply::ListJobs(jobs.list(filter).await?),
-            Call::GetJob { id, .. } => Reply::GetJob(jobs.describe(id).await?),
+            Call::GetJob { id, .. } => {
+                let mut detail = jobs.describe(id).await?;
+                // Without the key, the job is shown without its exported variables.
+                if let Ok(Some(opened)) =
+                    Box::pin(sessions.variables.open(&detail.job.user, &detail.spec)).await
+                {
+                    detail.spec = opened;
+                }
+                Reply::GetJob(detail)
+            }
             Call::ListTasks { filter, .. } => Reply::ListTasks(jobs.list_tasks(filter).await?),
             Call::ListRecords { filter, .. } => {
                 Reply::ListRecords(Box::pin(records::list(jobs, filter)).await?)

@@ -114,12 +114,13 @@ impl ControllerServices {
         let metrics = Arc::new(Metrics::default());
         let (terms_sender, terms) = watch::channel(None);
         let planner = SharedPlanner::default();
-        let sessions = Sessions::new(raft.clone(), terms.clone());
         let audit = AuditLog::new({
             let clock = clock.clone();
             move || clock.now()
         });
         let replica = Replica { raft: raft.clone(), terms: terms.clone(), clock: clock.clone() };
+        let secrets = Secrets::new(replica.clone(), secret.clone(), connector.clone());
+        let sessions = Sessions::new(raft.clone(), terms.clone(), secrets.variables.clone());
         let adding = directories::run(replica.clone(), sessions.clone());
         drigs_client::spawn(stopping.clone().run_until_cancelled_owned(adding));
         let has_storage = storage.is_some();
@@ -135,7 +136,6 @@ impl ControllerServices {
             metrics.storage.clone(),
             stopping,
         );
-        let secrets = Secrets::new(replica.clone(), secret.clone(), connector.clone());
         let local = LocalApi::new(
             replica.clone(),
             sessions.clone(),

@@ -107,7 +107,13 @@ async fn create_dataset(
             return Err(Problem::invalid(detail));
         }
     };
-    let new = NewDataset { name, source, shared, key: submission::key(&headers)? };
+    let new = NewDataset {
+        name,
+        source,
+        shared,
+        key: submission::key(&headers)?,
+        contents: String::new(),
+    };
     let created = api.create_dataset(user, new).await?;
     Ok((StatusCode::CREATED, Json(created.into())))
 }

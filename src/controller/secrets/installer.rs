@@ -60,7 +60,7 @@ impl KeyInstaller {
         match lost {
             Some(error) if self.replica.raft.read(has_encrypted_values) => return Err(error),
             Some(_) => warn!(
-                "the key that encrypts secrets was lost; creating a new key, which is safe because no secrets are stored"
+                "the key that encrypts secrets was lost; no secrets are stored, so creating a new key; earlier jobs' exported variables still need the old one"
             ),
             None => {}
         }
@@ -88,7 +88,7 @@ impl KeyInstaller {
         self.replica.propose(Command::ChangeSecrets(change)).await?;
         *candidate = None;
         let directory = self.keyring.directory();
-        info!(directory = %directory.display(), "created the secrets key, which encrypts secrets and signs job tokens; save a copy of its directory, because backups do not contain it");
+        info!(directory = %directory.display(), "created the secrets key, which encrypts secrets and exported variables, and signs job tokens; save a copy of its directory, because backups do not contain it");
         Ok(key)
     }
 }

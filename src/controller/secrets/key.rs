@@ -52,6 +52,14 @@ impl Key {
         BASE64_STANDARD.encode([&nonce[..], &data[..]].concat())
     }
 
+    /// Returns a hash that is equal for equal values under one key, user and name, and reveals nothing else.
+    pub fn digest(&self, id: &SecretId, value: &SecretValue) -> String {
+        let key = blake3::derive_key("drigs value digest v1", &self.0.0);
+        let mut hasher = blake3::Hasher::new_keyed(&key);
+        hasher.update(binding(id).as_ref()).update(&[0]).update(&value.0).finalize().to_hex()[..32]
+            .to_owned()
+    }
+
     /// Decrypts a secret. Returns `None` if it was altered, or was encrypted with another key, user or name.
     pub fn decrypt(&self, id: &SecretId, ciphertext: &str) -> Option<SecretValue> {
         let mut bytes = Zeroizing::new(BASE64_STANDARD.decode(ciphertext).ok()?);

@@ -5,11 +5,13 @@ pub mod job_tokens;
 mod key;
 mod keyring;
 mod service;
+mod variables;
 
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
+pub use self::variables::JobVariables;
 use self::{
     installer::KeyInstaller, job_tokens::JobTokens, keyring::Keyring, service::SecretService,
 };
@@ -30,6 +32,7 @@ pub struct Secrets {
     replica: Replica,
     keyring: Keyring,
     installer: KeyInstaller,
+    pub variables: JobVariables,
 }
 
 impl Secrets {
@@ -38,7 +41,8 @@ impl Secrets {
     pub fn new(replica: Replica, token: Option<String>, connector: Connector) -> Secrets {
         let keyring = Keyring { raft: replica.raft.clone(), token, connector };
         let installer = KeyInstaller::new(replica.clone(), keyring.clone());
-        Secrets { replica, keyring, installer }
+        let variables = JobVariables::new(keyring.clone(), installer.clone());
+        Secrets { replica, keyring, installer, variables }
     }
 
     /// Returns a checker for the access tokens of jobs, which are signed with the secrets key.

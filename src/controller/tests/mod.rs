@@ -67,10 +67,11 @@ impl TestNode {
         let raft = Raft::open(config).await.unwrap();
         wait_until_async("the controller leads", async || raft.linearize().await.is_ok()).await;
         let (sender, terms) = watch::channel(None);
-        let sessions = Sessions::new(raft.clone(), terms.clone());
         let audit = AuditLog::new(|| Timestamp(7));
         let replica = Replica { raft, terms, clock };
         let secrets = Secrets::new(replica.clone(), None, Default::default());
+        let sessions =
+            Sessions::new(replica.raft.clone(), replica.terms.clone(), secrets.variables.clone());
         let local =
             LocalApi::new(replica, sessions, Arc::default(), audit, Storage::default(), secrets);
         TestNode { local, terms: sender, _dir: dir }

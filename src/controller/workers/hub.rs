@@ -1,5 +1,6 @@
 //! Worker sessions. Only the leader serves workers; other controllers redirect them to the leader.
 
+mod opened_specs;
 mod registration;
 mod session;
 mod sessions;

@@ -13,10 +13,11 @@ use tokio::{
 
 use crate::raft::Raft;
 use drigs_client::rpc::session::{ControllerMessage, PathQuery, PathReport};
-use drigs_core::model::submit_context::{NEEDS_DIRECTORY, SHELL_VARIABLES};
+use drigs_core::level::SHELL_LEVEL;
+use drigs_core::model::submit_context::{DIRECTORY_ID, NEEDS_DIRECTORY};
 use drigs_core::model::{
-    Collect as _, DirectoryId, DirectoryMatch, HostPaths, IndexSet, JobSpec, MissingPaths,
-    ShellVariables, UserName, WorkerId, is_default,
+    Capabilities, Collect as _, DirectoryId, DirectoryMatch, HostPaths, IndexSet, JobSpec,
+    MissingPaths, UserName, WorkerId, exports, is_default,
 };
 use drigs_core::scheduler::directory::{self, PathAnswer};
 use drigs_core::scheduler::preferred_workers;
@@ -99,50 +100,64 @@ impl Question {
 
     /// Whether one answer serves both questions. A directory stays the same while its files change.
     pub fn is_like(&self, other: &Question) -> bool {
-        let stable =
-            |it: &Question| it.directory.clone().map(|it| DirectoryId { changed: 0, ..it });
+        let stable = |it: &Question| it.directory.as_ref().map(DirectoryId::without_times);
         self.user == other.user && self.paths == other.paths && stable(self) == stable(other)
     }
 }
 
 impl PathQueries {
     /// Chooses the workers for a job that `user` submits, and records in `spec` whether it may use no others.
+    ///
+    /// # Errors
+    /// As for [`directory::choose`].
     pub async fn preferred(
         &self,
         raft: &Raft,
         user: &UserName,
         spec: &mut JobSpec,
         send: SendFn<'_>,
-    ) -> Preference {
+    ) -> Result<Preference, String> {
         let question = raft.read(|state| Question::new(state, user, spec));
         let has_choice = |state: &State| state.workers.keys().nth(1).is_some();
         // A rerun has those of its original.
         spec.env.remove(NEEDS_DIRECTORY);
         if question.directory.is_none() {
-            spec.take_origin();
+            spec.env.remove(DIRECTORY_ID);
+            exports::remove_paths(&mut spec.env);
             if is_default(&question.paths) || !raft.read(has_choice) {
-                return Preference::default();
+                return Ok(raft.read(|state| by_paths(state, user, spec, None)));
             }
         }
         let answers = self.answers(raft, &question, send).await;
         let Some(id) = &question.directory else {
-            return raft.read(|state| by_paths(state, user, spec, &answers));
+            return Ok(raft.read(|state| by_paths(state, user, spec, Some(&answers))));
         };
-        let choice = raft.read(|state| directory::choose(state, user, spec, id, &answers));
+        let choice = raft.read(|state| directory::choose(state, user, spec, id, &answers))?;
         // Away from the submitter's directory, that shell's PATH would hide the worker's own programs, such as a notebook's Python.
-        let is_away = choice.workers.is_empty() && !id.allows_copies;
-        let shell = ShellVariables::of(&spec.env).filter(|_| choice.is_known);
-        match shell.map(|it| it.without(&|name| is_away && name == "PATH")) {
-            Some(shell) => spec.env.insert(SHELL_VARIABLES.to_owned(), shell.to_json()),
-            None => spec.env.remove(SHELL_VARIABLES),
-        };
+        if spec.host_directory().is_none() || (id.allows_copies && !choice.is_known) {
+            exports::remove_paths(&mut spec.env);
+        }
         if choice.workers.is_empty() {
-            let preference = raft.read(|state| by_paths(state, user, spec, &answers));
-            return Preference { warning: choice.warning, ..preference };
+            let preference = raft.read(|state| by_paths(state, user, spec, Some(&answers)));
+            let is_absent = |it: &PathAnswer| !id.allows_copies || it.missing.directory;
+            if choice.is_known
+                || spec.working_dir.is_some()
+                || answers.is_empty()
+                || !answers.values().all(is_absent)
+            {
+                return Ok(preference);
+            }
+            // Otherwise each worker decides, because one that has not answered may have the directory.
+            if raft.read(|state| {
+                state.counters.feature_level >= SHELL_LEVEL && state.workers.len() == answers.len()
+            }) {
+                spec.leave_directory_later();
+            }
+            return Ok(Preference { warning: Some(spec.missing_directory_notice()), ..preference });
         }
         spec.env.insert(NEEDS_DIRECTORY.to_owned(), String::new());
         let fallback = (choice.workers != choice.preferred).then_some(choice.workers);
-        Preference { preferred: choice.preferred, fallback, warning: choice.warning }
+        Ok(Preference { preferred: choice.preferred, fallback, warning: choice.warning })
     }
 
     /// Returns the answers that arrive in time.
@@ -262,14 +277,29 @@ impl Recent {
     }
 }
 
-/// Prefers the workers that lack the fewest paths.
+/// Prefers the workers that lack the fewest paths. `answers` is `None` if they were not asked. For a job that resumes another, the
+/// project's own path counts too.
 fn by_paths(
     state: &State,
     user: &UserName,
     spec: &JobSpec,
-    answers: &BTreeMap<WorkerId, PathAnswer>,
+    answers: Option<&BTreeMap<WorkerId, PathAnswer>>,
 ) -> Preference {
-    let lacks = |id: WorkerId| (id, answers.get(&id).map_or(EVERYTHING, |it| it.missing));
+    let resumes = spec.remote().resume.is_some() && spec.has_files() && !spec.uses_container();
+    if answers.is_none() && !resumes {
+        return Preference::default();
+    }
+    let lacks = |id: WorkerId| {
+        let answer =
+            |all: &BTreeMap<_, PathAnswer>| all.get(&id).map_or(EVERYTHING, |it| it.missing);
+        let mut missing = answers.map(answer).unwrap_or_default();
+        missing.directory |= resumes
+            && state
+                .workers
+                .get(&id)
+                .is_none_or(|it| !it.capabilities.contains(Capabilities::PROJECT_PATHS));
+        (id, missing)
+    };
     let missing = workers_for(state, user).into_iter().map(lacks).into_map();
     let mut essential = missing.clone();
     essential.values_mut().for_each(|it| it.cached_datasets = 0);

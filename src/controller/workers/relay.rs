@@ -309,7 +309,7 @@ async fn until_idle(stream: &Monitor) {
 fn action(target: &StreamTarget) -> &'static str {
     match target {
         StreamTarget::Port(_) => "connect to ports of jobs",
-        StreamTarget::Exec => "run commands in jobs",
+        StreamTarget::Exec | StreamTarget::Stdio => "run commands in jobs",
         StreamTarget::Files(_) | StreamTarget::Output(_) => "read files of jobs",
     }
 }

@@ -90,7 +90,6 @@ pub use self::jobs::project::{
 };
 pub use self::jobs::readers::Readers;
 pub use self::jobs::remote::{Input, OutputState, Remote, Resume, ResumeOutput, Service};
-pub use self::jobs::shell_variables::{Access, ShellVariables};
 pub use self::jobs::sleep::Sleep;
 pub use self::jobs::spec::ShortSpec;
 pub use self::jobs::spec::{
@@ -99,6 +98,7 @@ pub use self::jobs::spec::{
 };
 pub use self::jobs::sweep::Sweep;
 pub use self::jobs::update::{Dependencies, JobUpdate, ResourceUpdate};
+pub use self::jobs::{exports, own_directory};
 pub use self::jobs::{path_pattern, submit_context, tmp_disk};
 pub use self::machines::capabilities::Capabilities;
 pub use self::machines::cuda::{CudaCode, CudaVersion};

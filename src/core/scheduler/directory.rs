@@ -35,16 +35,20 @@ type Answers = BTreeMap<WorkerId, PathAnswer>;
 type Workers = BTreeSet<WorkerId>;
 
 const REMEDY: &str =
-    "add `--files .` to upload a copy, or `--chdir DIR` to use each worker's own directory";
+    "add `--files .` to upload a copy, or `--empty-dir` if the job needs none of your files";
+const ENVIRONMENT_REMEDY: &str = "add `--project` to build one on the worker, or deactivate yours (or add `-e VIRTUAL_ENV=`) to use the worker's Python";
 
-/// Chooses the workers that have the submitter's directory, unless the job could never run on those.
+/// Chooses the workers that have the submitter's directory and Python environment.
+///
+/// # Errors
+/// The job could run only on workers that lack them. The error is a message for the user.
 pub fn choose(
     state: &State,
     user: &UserName,
     spec: &JobSpec,
     id: &DirectoryId,
     answers: &Answers,
-) -> DirectoryChoice {
+) -> Result<DirectoryChoice, String> {
     let with = |found| {
         answers.iter().filter(|(_, it)| it.directory == Some(found)).map(|it| *it.0).into_set()
     };
@@ -53,36 +57,51 @@ pub fn choose(
     let writable = writable.unwrap_or_else(|| silent_host(state, id, answers));
     let readable = &writable | &with(DirectoryMatch::ReadOnly);
     let is_known = !readable.is_empty();
-    if id.allows_copies {
-        return DirectoryChoice { is_known, ..DirectoryChoice::default() };
+    if id.allows_copies || (!is_known && (!id.is_environment || answers.is_empty())) {
+        return Ok(DirectoryChoice { is_known, ..DirectoryChoice::default() });
     }
     let choice = Choice { state, class: JobClass::new(state, user, spec), answers };
-    let suitable = state.workers.keys().copied().filter(|it| choice.suits(*it)).into_set();
+    let all = state.workers.keys().copied().into_set();
+    let suitable = all.iter().copied().filter(|it| choice.suits(*it)).into_set();
+    let has_code = |it: &WorkerId| {
+        answers.get(it).is_none_or(|it| it.directory.is_none() || it.missing.environments == 0)
+    };
     // A job cannot run without the datasets that are directories on workers.
     let with_data = choice.best(&answers.keys().copied().into_set(), |it| it.dataset_paths);
-    let usable = |mut workers: Workers| {
-        workers.retain(|it| with_data.contains(it) || !answers.contains_key(it));
-        choice.can_run(&workers).then_some(workers)
+    let complete = |workers: &Workers| {
+        let has_data = |it: &WorkerId| with_data.contains(it) || !answers.contains_key(it);
+        workers.iter().copied().filter(|it| has_code(it) && has_data(it)).into_set()
     };
-    let Some(with_directory) = usable(writable.clone()).or_else(|| usable(readable)) else {
-        let copies = &with(DirectoryMatch::Copy) & &suitable;
-        let warning = (!copies.is_empty()).then(|| {
-            let why = if is_known { "cannot run on the workers that have" } else { "has no worker with" };
-            let (path, copies) = (&id.path, names(state, &copies));
-            format!("the job {why} your directory `{path}`, so it may use the copy on {copies}, which can differ; to be sure, {REMEDY}")
+    let usable = [&writable, &readable].map(complete).into_iter().find(|it| choice.can_run(it));
+    let workers = usable.unwrap_or_else(|| complete(&readable));
+    // A job that no worker suits, or only one that has not answered, waits for another worker with its directory.
+    let silent = all.iter().copied().filter(|it| !answers.contains_key(it)).into_set();
+    if workers.is_empty() || (choice.can_run(&all) && !choice.can_run(&(&workers | &silent))) {
+        let (path, holders) = (&id.path, names(state, &readable));
+        return Err(if !is_known {
+            format!("no worker has your Python environment `{path}`; {ENVIRONMENT_REMEDY}")
+        } else if id.is_environment {
+            format!(
+                "your Python environment `{path}` is only on {holders}, where the job cannot run; {ENVIRONMENT_REMEDY}"
+            )
+        } else if choice.can_run(&readable) && !readable.iter().all(has_code) {
+            format!(
+                "the job cannot run on a worker that has both your directory and your own Python environment, with its PYTHONPATH; {ENVIRONMENT_REMEDY}"
+            )
+        } else {
+            format!(
+                "your directory `{path}` is only on {holders}, where the job cannot run; {REMEDY}"
+            )
         });
-        return DirectoryChoice { is_known, warning, ..DirectoryChoice::default() };
-    };
-    let workers = Some(choice.best(&with_directory, |it| it.environments));
-    let workers = workers.filter(|it| choice.can_run(it)).unwrap_or(with_directory.clone());
+    }
     let is_connected = |it: &&WorkerId| state.workers.get(*it).is_some_and(|it| it.is_connected());
     let left_out = suitable.difference(&workers).filter(is_connected).copied().into_set();
-    DirectoryChoice {
+    Ok(DirectoryChoice {
         preferred: index_set(&choice.best(&workers, |it| it.cached_datasets)),
-        warning: choice.warning(&id.path, &(&workers & &suitable), &left_out),
+        warning: choice.warning(id, &(&workers & &suitable), &left_out),
         workers: index_set(&workers),
         is_known,
-    }
+    })
 }
 
 /// Returns the workers that a waiting job gains, because they have turned out to have all of its paths.
@@ -108,7 +127,7 @@ pub fn lost_warning(state: &State, id: JobId, job: &Job) -> Option<String> {
         false => format!("{}, which cannot be reached", names(state, known.iter().map(|it| &it.0))),
     };
     Some(format!(
-        "{} {who}; `drigs release {id}` lets job {id} run elsewhere, in that worker's copy or without the directory",
+        "{} {who}; `drigs release {id}` lets job {id} run elsewhere, in an empty directory",
         Job::WAITS_FOR_DIRECTORY
     ))
 }
@@ -150,7 +169,7 @@ impl Choice<'_> {
         workers.iter().copied().filter(|it| lacks(it) <= least).into_set()
     }
 
-    fn warning(&self, path: &str, workers: &Workers, left_out: &Workers) -> Option<String> {
+    fn warning(&self, id: &DirectoryId, workers: &Workers, left_out: &Workers) -> Option<String> {
         let found = |id: &WorkerId| self.answers.get(id).and_then(|it| it.directory);
         let list = |workers: &Workers, kind| {
             let workers = Vec::from_iter(workers.iter().filter(|it| found(it) == kind));
@@ -167,10 +186,13 @@ impl Choice<'_> {
         let causes = Vec::from_iter(causes.into_iter().flatten()).join(", and ");
         let lacks_only_environment =
             left_out.iter().all(|it| found(it) == Some(DirectoryMatch::Same));
-        let remedy =
-            if lacks_only_environment { "provide those there, or add `--project`" } else { REMEDY };
-        (!causes.is_empty()).then(|| {
-            let workers = names(self.state, workers);
+        let remedy = if lacks_only_environment || id.is_environment {
+            "put those on a shared disk, or add `--project`"
+        } else {
+            REMEDY
+        };
+        (!causes.is_empty() && !workers.is_empty()).then(|| {
+            let (path, workers) = (&id.path, names(self.state, workers));
             format!("the job runs only on {workers}, because `{path}` {causes}; to use all workers, {remedy}")
         })
     }

@@ -8,7 +8,7 @@ use crate::{
         Assignment, AttemptId, Backend, BlobKind, Bytes, Container, DatasetSource, DatasetUse,
         IdleGpuRule, InputTree, Job, JobId, JobSpec, MilliCpus, Millis, Slice, TaskId, Timestamp,
         Worker, WorkerId,
-        submit_context::{RESOLVED_AT_START, SUBMIT_DIR},
+        submit_context::{RELAYED_STREAMS, RESOLVED_AT_START, SUBMIT_DIR},
     },
     state::State,
 };
@@ -169,7 +169,10 @@ fn reduce(full: &JobSpec, may_run_programs: bool) -> JobSpec {
     }
     spec.env.clone_from(&full.env);
     spec.take_origin();
-    spec.env.retain(|name, _| name != SUBMIT_DIR && !RESOLVED_AT_START.contains(&name.as_str()));
+    spec.env.retain(|name, _| {
+        ![SUBMIT_DIR, RELAYED_STREAMS].contains(&name.as_str())
+            && !RESOLVED_AT_START.contains(&name.as_str())
+    });
     spec
 }
 

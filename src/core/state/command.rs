@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::level::{FLOOR, PRIVACY_LEVEL, SNAPSHOTS_LEVEL};
+use crate::level::{FLOOR, PRIVACY_LEVEL, SHELL_LEVEL, SNAPSHOTS_LEVEL};
 use crate::model::{
     AttemptId, AttemptStage, Backend, BlobChange, Bytes, Capabilities, DatasetChange, Ending,
     Epoch, Gpu, IdempotencyKey, IndexSet, JobId, JobSpec, JobUpdate, LabChange, MilliCpus, Millis,
@@ -346,6 +346,12 @@ impl Command {
             Command::Once { command, .. } => command.level(),
             Command::Keyed { commands, .. } => {
                 commands.iter().map(Command::level).fold(FLOOR, u32::max)
+            }
+            Command::ChangeDatasets(DatasetChange::RecordContents { .. }) => SHELL_LEVEL,
+            Command::ChangeDatasets(DatasetChange::Create { dataset, .. })
+                if !dataset.contents.is_empty() =>
+            {
+                SHELL_LEVEL
             }
             Command::UpdateJob { update, .. } if update.resumable => SNAPSHOTS_LEVEL,
             Command::ChangeBlobs(BlobChange::NoRoom { .. }) => SNAPSHOTS_LEVEL,

@@ -23,6 +23,7 @@ mod resume;
 mod retention;
 mod scale;
 mod shares;
+mod shell;
 mod sleep;
 mod snapshots;
 mod stages;

@@ -10,9 +10,7 @@ use std::{
 use serde::Deserialize;
 
 use crate::system::{env::SHELL_PATH, sys::error_text};
-use drigs_client::spec::directory_identity;
 use drigs_core::model::submit_context::{CONDA_PREFIX, VIRTUAL_ENV, Variables};
-use drigs_core::model::{Access, ShellVariables};
 
 /// A shell command that sources the activation scripts of conda packages and prints the resulting environment.
 const RUN_CONDA_HOOKS: &str = r#"for hook in "$CONDA_PREFIX"/etc/conda/activate.d/*.sh; do [ -r "$hook" ] && . "$hook" >&2; done; exec /usr/bin/env -0 -u SHLVL -u _"#;
@@ -23,25 +21,12 @@ struct CondaState {
     env_vars: Variables,
 }
 
-/// Does [`activate`], and adds the variables of the submitter's shell. Also returns a warning that is not for the job's output.
-pub fn activate_with_shell(env: &mut Variables) -> (Vec<String>, Option<String>) {
-    let Some(shell) = ShellVariables::of(env) else { return (activate(env), None) };
-    let inherited = env.clone();
-    let roots = [CONDA_PREFIX, VIRTUAL_ENV].into_iter().filter_map(|name| inherited.get(name));
-    let unusable = Vec::from_iter(roots.filter(|root| check_usable(Path::new(root)).is_err()));
-    let notices = activate(env);
-    let access = |path: &str| match unusable.iter().any(|root| Path::new(path).starts_with(root)) {
-        true => Access::None,
-        false => directory_identity::access(path),
-    };
-    let left_out = shell.apply(env, &inherited, &access);
-    let copies = shell.copy_warning(&|path| directory_identity::read(path).ok());
-    (notices, copies.into_iter().chain(left_out).reduce(|a, b| format!("{a}; {b}")))
-}
-
 /// Activates the venv or conda environment that was recorded at submission, by updating the job's environment variables. Returns
 /// warnings to print in the job's output.
-pub fn activate(env: &mut Variables) -> Vec<String> {
+///
+/// # Errors
+/// This worker lacks the environment.
+pub fn activate(env: &mut Variables) -> Result<Vec<String>, String> {
     let mut notices = Vec::new();
     // The venv comes last, so that it is first in PATH.
     for (entry, variable, kind) in
@@ -49,13 +34,11 @@ pub fn activate(env: &mut Variables) -> Vec<String> {
     {
         let Some(root) = env.remove(entry) else { continue };
         if let Err(cause) = check_usable(Path::new(&root)) {
-            notices.push(format!(
-                "the {kind} environment `{root}` is missing on this worker ({cause}), so the job runs without it: \
-                 create it at the same path, or submit with `--export NONE`"
+            return Err(format!(
+                "the {kind} environment `{root}` is missing on this worker ({cause}); create it at the same path, or submit with --project"
             ));
-            continue;
         }
-        // `--export ALL` brings the variables of the activated environment along.
+        // The exported variables are those of the activated environment.
         if env.get(variable) == Some(&root) {
             continue;
         }
@@ -67,7 +50,7 @@ pub fn activate(env: &mut Variables) -> Vec<String> {
             notices.extend(failure);
         }
     }
-    notices
+    Ok(notices)
 }
 
 /// Checks that the calling user can use the environment at `root`. The error is the cause.

@@ -90,7 +90,7 @@ fn run_attempt(
         reuse.disable();
     }
 
-    let began = BootTime::now();
+    let (began, project) = (BootTime::now(), launch.scratch.project.clone());
     let cancellation =
         |got_signal| cancellation(Inbox::new(data, &dir, boot_id), &launch, began, got_signal);
     let started = match hook::prolog(proof, &dir, &launch, cancellation) {
@@ -99,10 +99,8 @@ fn run_attempt(
             launch.scratch.shared_memory =
                 launch.scratch.shared_memory && !scratch::needs_host_shm(&launch);
             let mounted = reuse.mounts.enter(&launch.scratch);
-            let mount_files = |()| match launch.scratch.working_dir {
-                Some(_) => crate::data::earlier_path::mount(&dir, launch.working_dir.as_ref()),
-                None => Ok(()),
-            };
+            let account = launch.dirs.as_ref().and_then(|it| it.account.as_ref());
+            let mount_files = |()| project.iter().try_for_each(|it| it.open(dir.path(), account));
             mounted
                 .and_then(mount_files)
                 .map_err(StartError::runtime_dir)
@@ -117,6 +115,7 @@ fn run_attempt(
             reuse.disable();
             watchdog.send(None)?;
             reuse.mounts.leave()?;
+            let _ = project.map(|it| it.close_parent(dir.path()));
             // Run the epilog even after a failed start, to undo the prolog's setup.
             let prepared = dir.prepared().ok();
             exit.epilog = prepared.and_then(|it| hook::epilog(proof, &dir, &it.launch, &exit));

@@ -20,7 +20,6 @@ use crate::data::settings::{command::DEFAULT_UMASK, steps};
 use crate::system::clock::{BootTime, wall_clock};
 use crate::system::env::uuid_list;
 use crate::system::sys::{self, Reaped, SingleThreaded, WaitStatus};
-use drigs_core::model::submit_context::SHELL_VARIABLES;
 use drigs_core::model::{Collect as _, Millis, submit_context::RESOLVED_AT_START};
 
 /// The reason why a hook did not succeed.
@@ -150,7 +149,7 @@ fn as_launch(launch: &Launch, program: &str, extra_env: BTreeMap<String, String>
         *devices = uuid_list(&launch.held.gpus);
     }
     // A hook may run as root, so it must not activate the submitter's environment.
-    env.retain(|name, _| !RESOLVED_AT_START.contains(&name.as_str()) && name != SHELL_VARIABLES);
+    env.retain(|name, _| !RESOLVED_AT_START.contains(&name.as_str()));
     // The job's access token is not meant for hooks.
     env.retain(|name, _| !steps::CONNECTION.contains(&name.as_str()));
     env.insert("PATH".to_owned(), PATH.to_owned());

@@ -5,6 +5,7 @@ use std::{
     fs::File,
     io,
     os::fd::{AsFd as _, BorrowedFd},
+    rc::Rc,
     time::{Duration, Instant},
 };
 
@@ -17,6 +18,7 @@ use super::exec::start_shell;
 use super::gate::{Gate, Waiter};
 use super::mask::Masker;
 use super::output::Output;
+use super::relay::{input::Input, spool::Spool};
 use super::start::{self, Main, StartError, Stdio};
 use super::stdio::{OutputFile, open_input};
 use super::tree;
@@ -29,6 +31,7 @@ use crate::system::env::INTERACTIVE;
 use crate::system::pipe;
 use crate::system::process::Process;
 use crate::system::sys::{self, SingleThreaded, WaitStatus};
+use drigs_client::api::stdio::Frame;
 use drigs_client::last_error::{self, Quote};
 use drigs_core::model::{Bytes, StdioFiles, Tail};
 
@@ -42,6 +45,11 @@ pub struct Members {
     /// Whether `docker run` failed to connect to the daemon. If so, there is no container to remove.
     pub container_never_started: bool,
     warning: Option<String>,
+    spool: Option<Rc<Spool>>,
+    /// The first process's input from `drigs run`.
+    input: Option<Input>,
+    /// See [`Exit::used_input`](crate::data::attempt_dir::Exit::used_input).
+    pub used_input: bool,
 }
 
 #[derive(Debug)]
@@ -70,6 +78,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum wait for a slow file system to accept the last output of a job that was stopped. Shorter than [`FLUSH_TIMEOUT`], because
 /// other jobs may be waiting for the job's resources.
 const STOP_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time between two looks at whether `drigs run` has caught up.
+const BACKLOG_INTERVAL: Duration = Duration::from_millis(5);
 const PORT_TAKEN: [&str; 2] = ["ddress already in use", "EADDRINUSE"];
 
 impl Members {
@@ -85,8 +95,25 @@ impl Members {
             steps.dir.create().map_err(StartError::runtime_dir)?;
         }
         let mut members = Members::default();
+        let (relayed, mut stdin) = (launch.scratch.relayed, None);
+        let spool = (relayed.stdin || relayed.stdout)
+            .then(|| Spool::create(dir.path()).map(Rc::new))
+            .transpose()?;
+        if let Some(spool) = spool.clone().filter(|_| relayed.stdin) {
+            let (input, pipe) = Input::new(dir.path(), spool, launch.container.clone())?;
+            (members.input, stdin) = (Some(input), Some(pipe));
+        }
+        members.spool.clone_from(&spool);
+        let spool = spool.as_ref().filter(|_| relayed.stdout);
         if launch.ranks.is_empty() {
-            members.all.push(Member::start(proof, dir, launch, None, may_start)?);
+            members.all.push(Member::start(
+                proof,
+                dir,
+                launch,
+                None,
+                (stdin.take(), spool),
+                may_start,
+            )?);
         }
         for rank in &launch.ranks {
             let mut own = launch.clone();
@@ -94,7 +121,8 @@ impl Members {
             own.log_limit /= launch.ranks.len() as u64;
             // Only the first rank truncates the output files, which it does before any rank runs.
             own.stdio.iter_mut().for_each(|stdio| stdio.is_shared |= !members.all.is_empty());
-            match Member::start(proof, dir, &own, Some(rank.rank), may_start) {
+            match Member::start(proof, dir, &own, Some(rank.rank), (stdin.take(), spool), may_start)
+            {
                 Ok(member) => members.all.push(member),
                 Err(error) if members.all.is_empty() => return Err(error),
                 Err(error) => {
@@ -253,6 +281,15 @@ impl Members {
         let deadline =
             Instant::now() + if was_stopped { STOP_FLUSH_TIMEOUT } else { FLUSH_TIMEOUT };
         self.all.iter_mut().for_each(|member| member.output.finish(last_lines, deadline));
+        self.used_input |= self.input.take().is_some_and(|mut it| it.finish());
+        self.spool.iter().for_each(|it| it.write(&Frame::End));
+    }
+
+    /// Whether the command waits for input that can no longer come.
+    pub fn is_starved(&mut self) -> bool {
+        let is_starved = self.input.as_mut().is_some_and(Input::is_starved);
+        self.used_input |= is_starved;
+        is_starved
     }
 
     /// Copies the job's pending output from its pipes to its output files.
@@ -265,6 +302,16 @@ impl Members {
     pub fn copy_output_until(&mut self, wakers: &[BorrowedFd<'_>], timeout: Duration) {
         let began = Instant::now();
         while let Some(left) = timeout.checked_sub(began.elapsed()) {
+            self.input.iter_mut().for_each(Input::pump);
+            let backlog =
+                self.spool.as_ref().filter(|it| it.is_backlogged()).map(|_| BACKLOG_INTERVAL);
+            let left = self
+                .input
+                .as_ref()
+                .and_then(Input::interval)
+                .into_iter()
+                .chain(backlog)
+                .fold(left, Duration::min);
             let mut events: Vec<_> = wakers
                 .iter()
                 .copied()
@@ -304,6 +351,7 @@ impl Member {
         dir: &AttemptDir,
         launch: &Launch,
         rank: Option<u32>,
+        (stdin, spool): (Option<File>, Option<&Rc<Spool>>),
         may_start: &mut dyn FnMut() -> bool,
     ) -> Result<Member, StartError> {
         let mut output = Output::create(dir, rank, launch.log_limit)?;
@@ -314,11 +362,12 @@ impl Member {
             may_start().then_some(()).ok_or_else(StartError::lease_expired)?;
             open_output_files(proof, dir, launch, stdio, &mut output)?;
         }
+        spool.iter().try_for_each(|it| output.relay_to(it, launch.scratch.relayed.stderr))?;
         may_start().then_some(()).ok_or_else(StartError::lease_expired)?;
         let (gate, waiter) = launch.is_coordinated().then(Gate::new).transpose()?.unzip();
         let main = match is_interactive {
             true => start_shell(proof, dir, launch, &stdout, waiter.as_ref())?,
-            false => start_command(proof, launch, &stdout, &output, waiter.as_ref())?,
+            false => start_command(proof, launch, stdin, &stdout, &output, waiter.as_ref())?,
         };
         Ok(Member { rank, main, gate, output, is_alive: true })
     }
@@ -366,25 +415,29 @@ fn open_output_files(
     Ok(())
 }
 
-/// Starts a main process. Its stdin is the user's input file or `/dev/null`, and its stdout and stderr go to the pipes that the
+/// Starts a main process. Its stdin is the user's input file, the `relayed` input or `/dev/null`, and its stdout and stderr go to the pipes that the
 /// supervising process reads.
 fn start_command(
     proof: &SingleThreaded,
     launch: &Launch,
+    relayed: Option<File>,
     stdout: &File,
     output: &Output,
     waiter: Option<&Waiter>,
 ) -> Result<Main, StartError> {
     let input = launch.stdio.as_ref().and_then(|it| Some((it, it.files.stdin.as_ref()?)));
-    let stdin = match input {
-        Some((stdio, path)) => open_input(proof, stdio, path)?,
-        None => File::open("/dev/null")?,
+    let has_input = input.is_some() || relayed.is_some();
+    let stdin = match (input, relayed) {
+        (Some((stdio, path)), _) => open_input(proof, stdio, path)?,
+        (None, Some(pipe)) => pipe,
+        (None, None) => File::open("/dev/null")?,
     };
-    let stderr = launch.stdio.as_ref().map(|_| pipe::open_writer(output.stderr_pipe()));
+    let is_separate = launch.stdio.is_some() || launch.scratch.relayed.stderr;
+    let stderr = is_separate.then(|| pipe::open_writer(output.stderr_pipe()));
     let stderr = stderr.transpose()?;
     let streams = [stdin.as_fd(), stdout.as_fd(), stderr.as_ref().unwrap_or(stdout).as_fd()];
     let streams = Stdio { streams, is_terminal: false, shows_notices: true };
-    let container = launch.container.as_ref().filter(|_| input.is_some());
+    let container = launch.container.as_ref().filter(|_| has_input);
     let mut launch = Cow::Borrowed(launch);
     if let Some(container) = container {
         container.add_run_flags(&mut launch.to_mut().argv, vec![String::from("--interactive")]);

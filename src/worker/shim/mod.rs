@@ -25,6 +25,7 @@ pub mod output;
 pub(crate) mod pool;
 pub(crate) mod port;
 mod progress;
+mod relay;
 mod results;
 mod reuse;
 mod scratch;

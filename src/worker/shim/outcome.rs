@@ -194,6 +194,7 @@ impl Outcome {
         exit.cpu_time = to_millis(self.usage.cpu);
         exit.max_rss_bytes = self.usage.max_rss_bytes;
         exit.tree = tree;
+        exit.used_input = members.used_input;
         exit.warning = members.warning().or_else(|| exit.results.as_ref()?.error.clone());
         dir.publish_exit(exit)
     }

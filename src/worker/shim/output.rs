@@ -6,6 +6,7 @@ use std::{
     os::fd::{AsFd, BorrowedFd},
     os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
     path::PathBuf,
+    rc::Rc,
     time::{Duration, Instant},
 };
 
@@ -15,7 +16,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{capture::Capture, mask::Masker, stdio::OutputFile};
+use super::{capture::Capture, mask::Masker, relay::spool::Spool, stdio::OutputFile};
 use crate::data::attempt_dir::{AttemptDir, create_private};
 use crate::data::output::{DROPPED, HEAD};
 use crate::system::{clock::BootTime, space::Allowance};
@@ -118,6 +119,18 @@ impl Output {
     pub(super) fn separate_stderr(&mut self, file: Option<OutputFile>) -> io::Result<()> {
         let pipe = pipe::create(&self.path)?;
         self.captures.push(Capture { file, ..Capture::new(pipe) });
+        Ok(())
+    }
+
+    /// Copies the job's output to `spool` too. With `separates_stderr`, that gets a pipe of its own if it has none.
+    pub(super) fn relay_to(&mut self, spool: &Rc<Spool>, separates_stderr: bool) -> io::Result<()> {
+        // A file that gets both streams needs them in one pipe.
+        if separates_stderr && self.captures.len() == 1 && self.captures[0].file.is_none() {
+            self.separate_stderr(None)?;
+        }
+        for (index, capture) in self.captures.iter_mut().enumerate() {
+            capture.spool = Some((spool.clone(), index > 0));
+        }
         Ok(())
     }
 

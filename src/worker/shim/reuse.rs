@@ -61,5 +61,4 @@ pub fn is_simple(launch: &Launch) -> bool {
         && launch.stdio.is_none()
         && launch.setup.is_none()
         && launch.hooks.is_empty()
-        && launch.scratch.working_dir.is_none()
 }

@@ -21,7 +21,7 @@ use rustix::{
 use super::script::Script;
 use crate::data::attempt_dir::{AttemptDir, DataDir, Launch, Scratch, TMP_LINK, create_owned_dir};
 use crate::data::compile_caches::{self, Slot};
-use crate::data::settings::setup::Entry;
+use crate::data::{project_dir::Method, settings::setup::Entry};
 use crate::system::{
     env::{DEFAULT_MPS_SOCKET, MPS, TMPDIR},
     private_proc, sys,
@@ -47,11 +47,13 @@ impl Mounts {
     /// Moves this process into a namespace with the mounts that are `wanted`, unless it is in one.
     pub fn enter(&mut self, wanted: &Scratch) -> io::Result<()> {
         let kinds = (wanted.shared_memory, wanted.private_proc);
-        if kinds == (self.has_shm, self.has_proc) {
+        let needs_own = kinds != (false, false)
+            || wanted.project.as_ref().is_some_and(|it| it.method == Method::Mount);
+        if kinds == (self.has_shm, self.has_proc) && needs_own == self.host.is_some() {
             return Ok(());
         }
         self.leave()?;
-        if kinds == (false, false) {
+        if !needs_own {
             return Ok(());
         }
         let host = (File::open("/proc/self/ns/mnt")?, File::open(".")?);

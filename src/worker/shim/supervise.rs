@@ -46,7 +46,7 @@ use crate::system::clock::{BootTime, wall_clock};
 use crate::system::nftables::Table;
 use crate::system::sys::{self, SingleThreaded};
 use drigs_client::telemetry::print_stderr;
-use drigs_core::model::{Millis, submit_context::Variables};
+use drigs_core::model::{EndReason, Millis, submit_context::Variables};
 
 const FREEZE_NOTICE: &str = "job paused, because its worker has no contact with the controllers; it resumes when contact returns, unless it has restarted on another worker";
 /// Timeout of `docker inspect`.
@@ -212,6 +212,10 @@ impl Shim {
                 }
                 self.check_gang(now, is_ready);
                 self.check_limits(now);
+                if !self.stopper.is_stopping() && self.members.is_starved() {
+                    let by = "the command waits for input, but its `drigs run` is gone";
+                    self.stop(StopCause::Intent(EndReason::Timeout), by, Millis(0), Millis(0));
+                }
                 self.send_results(proof);
             }
             if self.stopper.is_stopping() {
@@ -359,6 +363,13 @@ impl Shim {
         start::remove_temporary_files(proof, &self.launch);
         setup::close(&self.launch, self.compiled.take(), self.outcome.exit());
         self.read_results(proof);
+        if let Some(Err(error)) =
+            self.launch.scratch.project.as_ref().map(|it| it.close(self.dir.path()))
+        {
+            let _ = self.dir.append_notice(&format!(
+                "cannot keep the files beside the working directory: {error}"
+            ));
+        }
         if let Err(error) = reuse.mounts.finish(&self.launch) {
             print_stderr(format_args!(
                 "cannot leave the mounts of {}: {error}",

@@ -28,5 +28,7 @@ pub fn capability(name: &str) -> Capabilities {
 
 /// Returns everything that this worker supports.
 pub fn capabilities() -> Capabilities {
-    all().fold(Capabilities::ALL | Capabilities::LAYERS, |set, (name, _)| set | capability(name))
+    all().fold(Capabilities::ALL | Capabilities::LAYERS | Capabilities::SHELL, |set, (name, _)| {
+        set | capability(name)
+    })
 }

@@ -65,7 +65,13 @@ impl World {
             let tree = TreeRef { root: BlobHash([index; 32]), size: Bytes(size) };
             let (name, source) =
                 (format!("d{index}"), DatasetSource::Stored { tree, path: String::new() });
-            let dataset = NewDataset { key: name.as_str().into(), name, source, shared: true };
+            let dataset = NewDataset {
+                key: name.as_str().into(),
+                name,
+                source,
+                shared: true,
+                contents: String::new(),
+            };
             let change = DatasetChange::Create { owner: "ada".into(), dataset, gc_epoch: Some(0) };
             commands.push(Command::ChangeDatasets(change));
         }

@@ -7,47 +7,30 @@ use super::Project;
 const ACTIVATE: &str = "python3 -m venv --without-pip venv; . venv/bin/activate";
 
 #[test]
-fn the_active_venv_is_used_or_reported_missing() {
+fn the_active_venv_is_used_or_the_job_is_refused() {
     let project = Project::new();
-    project.write("job.sh", "#!/bin/bash\n#SBATCH -t 5\ncommand -v python3\n");
+    project.write("job.sh", "#!/bin/bash\n#DRIGS -t 5m\ncommand -v python3\n");
     let run = |commands: &str| project.run(&format!("{ACTIVATE}; {commands}"));
     assert_eq!(run("job job.sh"), "~/venv/bin/python3\n");
     assert_eq!(run("job --export ALL job.sh"), "~/venv/bin/python3\n");
     assert_eq!(run("job -- python -c 'import sys; print(sys.prefix)'"), "~/venv\n");
     assert!(!run("job --export NONE job.sh").contains('~'));
     assert_eq!(run("job -e PATH=/usr/bin:/bin -- printenv PATH"), "/usr/bin:/bin\n");
-    for commands in [
-        "rm -r venv; job job.sh",
-        "rm -r venv; ! job -- no-such-tool",
-        "ln -sf /nowhere venv/bin/python; job job.sh",
-    ] {
-        let output = run(commands);
-        assert!(output.contains("environment `~/venv` is missing on this worker"), "{output}");
-    }
+    let output = run("rm -r venv; ! job job.sh");
+    assert!(
+        output.contains("Python environment") && output.contains("-e VIRTUAL_ENV="),
+        "{output}"
+    );
+    let output = run("ln -sf /nowhere venv/bin/python; ! job job.sh");
+    assert!(output.contains("environment `~/venv` is missing on this worker"), "{output}");
 }
 
-/// The notice in the output is easy to miss (flux-framework/flux-core#2679).
+/// A notice in the output is easy to miss (flux-framework/flux-core#2679).
 #[test]
-fn a_job_that_runs_without_its_venv_says_so_wherever_its_result_is_shown() {
-    let project = Project::new();
-    let run = |commands: &str| project.run(&format!("export VIRTUAL_ENV=$PWD/venv; {commands}"));
-    // The warning of a job that still runs.
-    run("drigs submit -- sh -c 'until [ -e stop ]; do sleep 0.1; done'
-        timeout 60 sh -c 'until drigs explain 1 | grep -q warning:; do sleep 0.1; done'; touch stop");
-    for command in [
-        "drigs wait 1",
-        "drigs explain 1",
-        "drigs inspect 1",
-        "drigs jobs 1 -o json",
-        "drigs run -- true >/dev/null",
-        "drigs submit -W -a 0-3 -- true",
-    ] {
-        let output = run(command);
-        let is_warning =
-            |line: &&str| line.contains("attempt ") && line.contains("`~/venv` is missing");
-        assert_eq!(output.lines().filter(is_warning).count(), 1, "{command}: {output}");
-    }
-    assert!(!run("mkdir venv; drigs submit -W -- true").contains("warning"));
+fn a_job_whose_venv_vanishes_fails() {
+    let commands = "drigs submit --hold -- true; rm -r venv; drigs release 1; ! drigs wait 1";
+    let output = Project::new().run(&format!("{ACTIVATE}; {commands}"));
+    assert!(output.contains("FAILED") && output.contains("~/venv"), "{output}");
 }
 
 #[test]
@@ -58,7 +41,6 @@ fn likely_typos_are_questioned_and_still_submitted() {
         ("job.sh --dry-run -G 1", "warning: --dry-run and -G after `job.sh` will go to the script"),
         ("job.sh", "warning: job.sh:2: --mem 16 has no unit"),
         ("--gpu-mem 24 -- true", "did you mean 24G?"),
-        ("--sweep lr=1,2 -- echo 'runs/{LR}'", "warning: {LR} is not a parameter"),
         ("--sweep 'size=[1,2],[3,4]' -- true", "warning: the value `[1` of"),
         ("--artifacts out,logs -- true", "warning: --artifacts: `out,logs` is one path"),
     ] {
@@ -68,15 +50,13 @@ fn likely_typos_are_questioned_and_still_submitted() {
 }
 
 #[test]
-fn conda_activation_does_not_replace_the_users_variables() {
+fn an_active_conda_environment_is_not_activated_again() {
     let project = Project::new();
-    project
-        .write("ml/etc/conda/activate.d/cuda.sh", "export CUDA_HOME=$CONDA_PREFIX CC=conda-cc\n");
-    project.write("ml/conda-meta/state", r#"{"env_vars": {"DATA": "/data"}}"#);
-    project.write("ml/bin/tool", "#!/bin/sh\necho $CONDA_DEFAULT_ENV $CUDA_HOME $CC $DATA\n");
-    let output = project.run("chmod +x ml/bin/tool; CONDA_PREFIX=$PWD/ml job -e CC=cc -- tool");
-    let notice = "drigs: the conda environment's value of CC is not used, because the job already sets that variable; submit with `-e CC` to use the value from your shell";
-    assert_eq!(output, format!("{notice}\nml ~/ml cc /data\n"));
+    project.write("ml/etc/conda/activate.d/cuda.sh", "export CUDA_HOME=$CONDA_PREFIX\n");
+    project.write("ml/bin/tool", "#!/bin/sh\necho $CONDA_PREFIX $CUDA_HOME\n");
+    let shell = "export CONDA_PREFIX=$PWD/ml PATH=$PWD/ml/bin:$PATH CUDA_HOME=/changed";
+    let output = project.run(&format!("chmod +x ml/bin/tool; {shell}; job -- tool"));
+    assert_eq!(output, "~/ml /changed\n");
 }
 
 #[test]
@@ -89,7 +69,7 @@ fn export_all_passes_variables_and_functions_but_not_the_token() {
     let setup = r"greet() { echo hello; }; export -f greet; export WORDS=$'50%\nb' SEED=1 COPY=$DRIGS_TOKEN";
     assert_eq!(project.run(&format!("{setup}; job job.sh")), "50%\nb 2\nhello\n");
     assert!(!project.run("cat env; drigs inspect 1 -o json").contains(&project.lab.token));
-    assert_eq!(project.run(&format!("{setup}; job --export NONE job.sh")), " 2\n");
+    assert_eq!(project.run(&format!("{setup}; job --export NONE job.sh")), "\n");
 }
 
 #[test]
@@ -140,7 +120,7 @@ fn a_root_worker_with_a_strict_umask_runs_jobs_of_other_users() {
 #[test]
 fn a_dry_run_prints_the_resolved_job_without_values() {
     let project = Project::new();
-    project.write("job.sh", "#!/bin/bash\r#SBATCH -J train -t 4:00:00 --gres=gpu:1\recho hello\r");
+    project.write("job.sh", "#!/bin/bash\r#DRIGS -J train -t 4h -G 1\recho hello\r");
     expect![[r#"
         dry run: would submit 1 task to queue default
         Name         train
@@ -148,12 +128,11 @@ fn a_dry_run_prints_the_resolved_job_without_values() {
         Resources    1 CPU, 1 GPU
         Time limit   4h
         Directory    ~
-        Script mode  drigs: the script runs on each node, and cannot start steps
         Python env   ~/venv
         Variables    KEY
     "#]]
     .assert_eq(&project.run(&format!(
-        "{ACTIVATE}; drigs submit --dry-run -e KEY=secret job.sh 'a b' | sed 's/ SLURM_.*//'"
+        "{ACTIVATE}; drigs submit --dry-run -e KEY=secret job.sh 'a b' | sed '/^Not exported/d; s/^Variables .*KEY.*/Variables    KEY/'"
     )));
     project.write("two.yaml", "name: a\nexecution: {entrypoint: nproc | cat}\n");
     let output = project.run("iconv -t UTF-16 two.yaml | drigs submit --dry-run -");

@@ -113,7 +113,7 @@ fn line_endings_and_byte_order_marks_make_no_difference() {
     let text = "#!/bin/bash\n#SBATCH -J train\nset -e\necho $0 \\\n $SLURM_JOB_NAME\n";
     for text in [text.replace('\n', "\r\n"), text.replace('\n', "\r"), format!("\u{feff}{text}")] {
         project.write("job.sh", &text);
-        assert_eq!(project.run("job job.sh"), "job.sh train\n", "{text:?}");
+        assert_eq!(project.run("job job.sh"), "~/job.sh train\n", "{text:?}");
     }
 }
 

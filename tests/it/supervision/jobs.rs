@@ -35,24 +35,15 @@ async fn exit_code_signal_and_output_are_recorded() {
     assert_eq!((exit.ended, exit.stopped), (Ended::Signal(9), None));
 }
 
-/// The submit directory may not exist on the worker.
 #[tokio::test]
-async fn a_missing_submit_directory_is_reported_in_the_output() {
+async fn a_job_does_not_start_without_its_directory() {
     let root = TempDir::new().unwrap();
     let mut agent = Agent::open(root.path()).await;
-    let away = |launch| Launch { preferred_dir: Some("/no/where".to_owned()), ..launch };
-    let why = "this worker cannot enter `/no/where`, where the job was submitted (no such file or directory), \
-        so it runs in `/`: use `--files .` to upload a copy, or `--chdir DIR` to choose another directory";
-
-    let exit = agent.run(away(shell(1, "pwd; pwd >&2"))).await;
-    assert_eq!((exit.ended, exit.warning.as_deref()), (Ended::Exit(0), Some(why)));
-    assert_eq!(agent.output(1), format!("drigs: {why}\n/\n/\n"));
-
-    let Ended::StartFailed { message, .. } = agent.run(away(launch(2, &["./train"]))).await.ended
-    else {
+    let away = Launch { working_dir: "/no/where".to_owned(), ..shell(2, "pwd") };
+    let Ended::StartFailed { message, .. } = agent.run(away).await.ended else {
         panic!("the job must not start")
     };
-    assert_eq!(message, format!("`./train` was not found; {why}"));
+    assert!(message.contains("/no/where"), "{message}");
     assert_eq!(agent.output(2), "", "a job that never started has no output");
 }
 

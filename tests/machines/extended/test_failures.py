@@ -40,7 +40,7 @@ class Failures(MachinesTest):
     def test_machines_leave_until_the_copy_takes_over(self):
         a, b, c = self.lab("abc")
         job = a.store_data()
-        running = a.submit("--nodes", 3, "--", "sleep", 600)
+        running = a.submit("--empty-dir", "--nodes", 3, "--", "sleep", 600)
         a.wait_for_state(running, "RUNNING")
         self.assertIn("jobs run on this machine", c.error("leave", root=True))
         a.drigs("cancel", running)

@@ -24,7 +24,7 @@ class Maintenance(MachinesTest):
         a, b, c = self.lab("abc")
         d = self.network.add("d")
         d.start("join", self.line, "--worker-only", "--upgrades=off")
-        job = a.submit("--nodes", 4, "--", "sh", "-c", "echo started; until [ -e /var/tmp/finish ]; do sleep 1; done")
+        job = a.submit("--empty-dir", "--nodes", 4, "--", "sh", "-c", "echo started; until [ -e /var/tmp/finish ]; do sleep 1; done")
         a.wait_for_state(job, "RUNNING")
         old, file = a.machines()["a"]["program"], a.disk / "tmp/new"
 
@@ -126,7 +126,7 @@ class Maintenance(MachinesTest):
         admin = "drigs --deadline=2m -H 10.78.0.1:7070 --token=secret --tls-ca=/etc/drigs/ca.pem"
         a.run("sh", "-ec", f"{admin} user create pat --role=admin | sh")
         job = a.store_data()
-        running = a.submit("-l", "rack=2", "--", "sleep", 3600)
+        running = a.submit("--empty-dir", "-l", "rack=2", "--", "sleep", 3600)
         a.wait_for_state(running, "RUNNING")
         self.assertIn("add --adopt", a.error("init", "--foreground", root=True))
         for key, message in [("other", "is not the key"), ("tls", "stop this machine's controller")]:
@@ -140,7 +140,7 @@ class Maintenance(MachinesTest):
         a.wait_for_roles(old1="voter", old2="voter", old3="voter")
         self.assertEqual([it["controller"] for it in a.machines().values()], [1, 2, 3])
         self.assertEqual((a.state(running), a.json("inspect", f"{running}.0")["attempt"]), ("RUNNING", 1))
-        a.drigs("run", "-l", "rack=3", "--", "true")
+        a.drigs("run", "--empty-dir", "-l", "rack=3", "--", "true")
         a.check_data(job)
 
     def test_an_adopted_cluster_keeps_the_ca_of_its_secret(self):

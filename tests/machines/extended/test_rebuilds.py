@@ -82,7 +82,7 @@ class Rebuilds(MachinesTest):
             b.start("join", a.invite(), "--worker-only")
 
         def append(client, word):
-            return client.drigs("run", "--exclude=a", "--", "sh", "-c", f"echo {word} >>~/notes; cat ~/notes").stdout.split()
+            return client.drigs("run", "--empty-dir", "--exclude=a", "--", "sh", "-c", f"echo {word} >>~/notes; cat ~/notes").stdout.split()
 
         join()
         ann, bob = a.add_user("ann"), a.add_user("bob")

@@ -25,7 +25,7 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 
 def run_on(client, count):
     """Runs a job on `count` machines at once."""
-    client.wait_for_state(client.submit("--nodes", count, "--", "true"), "COMPLETED")
+    client.wait_for_state(client.submit("--empty-dir", "--nodes", count, "--", "true"), "COMPLETED")
 
 
 def problems(client, name):
@@ -113,7 +113,7 @@ class Identities(MachinesTest):
 
     def start_job(self, client):
         run_on(client, 2)
-        job = client.submit("--nodes", 2, "--", "sleep", 3600)
+        job = client.submit("--empty-dir", "--nodes", 2, "--", "sleep", 3600)
         client.wait_for_state(job, "RUNNING")
         return job
 

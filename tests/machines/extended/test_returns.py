@@ -37,7 +37,7 @@ class Returns(MachinesTest):
     def test_it_asks_first_and_its_uploads_do_not_count(self) -> None:
         a, b = self.lab("ab")
         a.wait_for_roles(a="voter", b="copy")
-        queued = a.submit("--begin=now+15s", "--exclude=b", "--artifacts=out", "--", "touch", "out")
+        queued = a.submit("--empty-dir", "--begin=now+15s", "--exclude=b", "--artifacts=out", "--", "touch", "out")
         self.recover_without(a, b)
         b.drigs("queue", "set", "new")
         self.start_unplugged(a)

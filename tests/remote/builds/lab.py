@@ -17,7 +17,6 @@ NOBODY = 65534
 # EXT4_IOC_SHUTDOWN with EXT4_GOING_FLAGS_LOGFLUSH.
 SHUT_DOWN = 'import fcntl, os, struct; fcntl.ioctl(os.open("disk", os.O_RDONLY), 0x8004587D, struct.pack("I", 1))'
 OUTAGE_NOTICE = "the package index could not be reached"
-VARIABLE_NOTICE = "git was built from source with other values of SCALE; to build it with this job's, add --rebuild"
 CHANGES = ["train", "kernel", "kernel", "solver", "make", "scale", "gpu", "pin", "publish", "push", "library", "lock", "nothing"]
 EVENTS = ["cancel", "cancel early", "patch", "rerun", "outage", "power cut", "rebuild", "array"]
 
@@ -149,7 +148,5 @@ class History:
             context = f"{'; '.join(self.steps)}\n{task['ended']}\n{output}"
             lines = [it.removeprefix("got ") for it in output.splitlines() if it.startswith("got ")]
             test.assertEqual((task["status"], len(lines)), ("COMPLETED", 1), context)
-            if VARIABLE_NOTICE in output and not is_fresh:
-                expected["repository"] = f"{expected['repository'][:-1]}{3 - job.scale}"
             test.assertEqual(json.loads(lines[0]), expected, context)
             test.assertEqual(OUTAGE_NOTICE in output, is_outage and self.project.kind != "lock", context)

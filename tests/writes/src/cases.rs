@@ -168,7 +168,13 @@ fn secret(name: String) -> [Call; 2] {
 
 fn dataset(name: String) -> [Call; 2] {
     let source = DatasetSource::Command(String::from("true"));
-    let dataset = NewDataset { name: name.clone(), source, shared: false, key: new_key() };
+    let dataset = NewDataset {
+        name: name.clone(),
+        source,
+        shared: false,
+        key: new_key(),
+        contents: String::new(),
+    };
     [
         Call::CreateDataset { owner: owner(), dataset },
         Call::DeleteDataset { owner: owner(), name, version: None },

@@ -2,10 +2,10 @@
 
 use std::{env, fs, os::unix::fs::PermissionsExt as _};
 
-use crate::context::connect::Config;
+use crate::context::{connect::Config, platform::Platform};
 use drigs_client::spec::{Draft, InputError, Span, container_home};
 use drigs_core::model::submit_context::{self, Export, STDIN_SCRIPT, Variables};
-use drigs_core::model::{Collect as _, JobSpec};
+use drigs_core::model::{Collect as _, JobSpec, exports};
 
 /// Copies the submitter's umask, and the environment variables that `--export` selects, into the job. Skips variables that are
 /// not UTF-8. A container that mounts the submitter's home gets it as `HOME`.
@@ -48,55 +48,57 @@ pub fn with_default_export(mut draft: Draft) -> Result<Draft, InputError> {
     Ok(draft)
 }
 
-/// What a job takes from the shell in which it is submitted, besides its directory.
-#[derive(Clone, Copy, Debug)]
-pub struct Origin {
-    has_variables: bool,
-    has_path: bool,
+/// Adds the exported variables that travel by default. Search paths do so only if the job can use this machine's files.
+pub fn add_exports(spec: &mut JobSpec, platform: Platform) {
+    let has_own = spec.has_files()
+        || spec.has_empty_directory()
+        || spec.uses_container()
+        || spec.project().environment.is_some();
+    let mut shell = shell();
+    shell.retain(|name, _| !spec.remote().secrets.contains(name));
+    exports::add(&mut spec.env, &shell, platform == Platform::Linux && !has_own);
 }
 
-impl Origin {
-    /// For a job that has its variables already.
-    pub const DIRECTORY: Origin = Origin { has_variables: false, has_path: false };
+/// Records the identity of the directory in which the job runs, if that is this one. Otherwise records that of its Python environment.
+#[cfg(target_os = "linux")]
+pub fn identify(spec: &mut JobSpec) -> Result<(), InputError> {
+    use crate::context::connect::Placement;
+    use drigs_client::spec::directory_identity::read;
+    use drigs_core::model::DirectoryId;
+    use submit_context::{CONDA_PREFIX, DIRECTORY_ID, VIRTUAL_ENV};
 
-    /// Call it before [`capture`].
-    pub fn of(draft: &Draft) -> Origin {
-        let has_variables = draft.export.unwrap_or_default() == Export::ActiveEnvironment;
-        Origin { has_variables, has_path: !submit_context::chooses_interpreter(&draft.env) }
-    }
+    spec.env.remove(DIRECTORY_ID);
+    let allows_copies = config()?.placement == Placement::SamePath;
+    let read_code = |path: &str| read(path).ok().map(|it| DirectoryId { is_writable: false, ..it });
+    let roots = [VIRTUAL_ENV, CONDA_PREFIX].into_iter().filter_map(|it| spec.env.get(it));
+    let mut code = Vec::from_iter(
+        roots.filter(|_| !allows_copies && !spec.uses_container()).filter_map(|it| read_code(it)),
+    );
+    let is_here = spec.working_dir.is_none() && spec.host_directory().is_some();
+    let id = if is_here || code.is_empty() {
+        let Some(Ok(id)) = spec.host_directory().map(|it| read(it)) else { return Ok(()) };
+        let imported = submit_context::captured(&spec.env)
+            .find(|it| it.0 == "PYTHONPATH" && is_here && !allows_copies);
+        code.extend(
+            imported
+                .iter()
+                .flat_map(|it| it.1.split(':'))
+                .filter(|it| it.starts_with('/'))
+                .filter_map(read_code),
+        );
+        DirectoryId { allows_copies, code, ..id }
+    } else {
+        let environment = code.remove(0);
+        DirectoryId { is_environment: true, code, ..environment }
+    };
+    spec.env.insert(DIRECTORY_ID.to_owned(), id.to_json());
+    Ok(())
+}
 
-    /// Records the identity of the directory in which the job runs, if it uploads no files and this machine has that directory.
-    #[cfg(target_os = "linux")]
-    pub fn record(self, spec: &mut JobSpec) -> Result<(), InputError> {
-        use crate::context::connect::Placement;
-        use drigs_client::spec::directory_identity::{access, read};
-        use drigs_core::model::ShellVariables;
-
-        spec.env.remove(submit_context::DIRECTORY_ID);
-        let Some(Ok(mut id)) = spec.host_directory().map(|it| read(it)) else { return Ok(()) };
-        id.allows_copies = config()?.placement == Placement::SamePath;
-        spec.env.insert(submit_context::DIRECTORY_ID.to_owned(), id.to_json());
-        if self.has_variables && spec.project().environment.is_none() {
-            let is_set = |name: &str| {
-                spec.env.contains_key(name)
-                    || spec.remote().secrets.iter().any(|it| it == name)
-                    || (name == "PATH" && !self.has_path)
-            };
-            let mut selected = ShellVariables::select(&shell(), &is_set, &access);
-            if !id.allows_copies {
-                selected.identify_code(&spec.env, &|it| read(it).ok());
-            }
-            spec.env.insert(submit_context::SHELL_VARIABLES.to_owned(), selected.to_json());
-        }
-        Ok(())
-    }
-
-    /// Other systems share no directory with a worker.
-    #[cfg(not(target_os = "linux"))]
-    pub fn record(self, _: &mut JobSpec) -> Result<(), InputError> {
-        let _ = (self.has_variables, self.has_path);
-        Ok(())
-    }
+/// Other systems share no directory with a worker.
+#[cfg(not(target_os = "linux"))]
+pub fn identify(_: &mut JobSpec) -> Result<(), InputError> {
+    Ok(())
 }
 
 fn config() -> Result<Config, InputError> {

@@ -7,11 +7,12 @@ use std::{borrow::Cow, collections::BTreeMap, fmt::Write as _};
 use serde::Serialize;
 
 use self::files::Listing;
-use crate::job::inspect::resources;
+use crate::{job::inspect::resources, slurm::script::Mode};
 use drigs_client::api::Submitted;
-use drigs_client::spec::{changed_keys, files::Selection, sbatch::Mode, shell_entrypoint};
+use drigs_client::spec::{changed_keys, files::Selection, shell_entrypoint};
 use drigs_core::model::{
     JobSpec, counted,
+    exports::LeftBehind,
     submit_context::{self, CONDA_PREFIX, SUBMIT_DIR, VIRTUAL_ENV},
 };
 
@@ -28,7 +29,7 @@ pub struct DryRun<'a> {
     #[serde(flatten)]
     submitted: &'a Submitted,
     command: Vec<&'a str>,
-    /// `None` if the job is not a script.
+    /// `None` unless the job is a script that runs as under `sbatch`.
     script_mode: Option<Mode>,
     resources: String,
     /// The job's working directory. `None` if the job runs in a copy of its uploaded files or in its container image's default
@@ -36,6 +37,7 @@ pub struct DryRun<'a> {
     directory: Option<&'a String>,
     python_environment: Option<&'a String>,
     variables: Vec<&'a str>,
+    not_exported: LeftBehind,
     /// The job's non-default settings that the dry-run summary does not already show, keyed by their names in a job file.
     options: BTreeMap<&'static str, serde_json::Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -47,20 +49,23 @@ pub struct DryRun<'a> {
 impl<'a> DryRun<'a> {
     pub fn new(spec: &'a JobSpec, submitted: &'a Submitted) -> Self {
         let on_host = |name| spec.env.get(name).filter(|_| !spec.uses_container());
-        let submit_dir = on_host(SUBMIT_DIR).filter(|_| !spec.has_files());
+        let submit_dir =
+            on_host(SUBMIT_DIR).filter(|_| !spec.has_files() && !spec.has_empty_directory());
         let mut options = changed_keys(spec);
         options.retain(|key, _| !SUMMARIZED.split(' ').any(|shown| shown == *key));
         DryRun {
             submitted,
             command: submit_context::display_command(spec),
-            script_mode: spec.env.get(submit_context::SCRIPT).map(|_| match spec.batch().steps {
-                Some(_) => Mode::Sbatch,
-                None => Mode::Drigs,
-            }),
+            script_mode: spec
+                .env
+                .get(submit_context::SCRIPT)
+                .and(spec.batch().steps.as_ref())
+                .map(|_| Mode::Sbatch),
             resources: resources(spec),
             directory: spec.working_dir.as_ref().or(submit_dir),
             python_environment: on_host(VIRTUAL_ENV).or(on_host(CONDA_PREFIX)),
             variables: submit_context::variable_names(spec),
+            not_exported: LeftBehind::of_job(spec),
             options,
             files: None,
             spec,
@@ -83,7 +88,7 @@ impl<'a> DryRun<'a> {
             (None, None) => match spec.remote().files {
                 Some(tree) => format!("a copy of --files ({})", tree.size),
                 None if spec.uses_container() => String::from("the image's working directory"),
-                None => String::from("chosen by the worker, without your files"),
+                None => String::from("a new, empty one"),
             },
         };
         let variables =
@@ -105,9 +110,20 @@ impl<'a> DryRun<'a> {
             ("Directory", Some(directory)),
             ("Output file", spec.batch().stdio.stdout.clone()),
             ("Error file", spec.batch().stdio.stderr.clone()),
-            ("Script mode", self.script_mode.map(|mode| describe_mode(mode).to_owned())),
+            (
+                "Script mode",
+                self.script_mode.map(|_| {
+                    String::from(
+                        "sbatch: the script runs once, on the first node, and can start steps",
+                    )
+                }),
+            ),
             ("Python env", self.python_environment.cloned()),
             ("Variables", Some(variables)),
+            (
+                "Not exported",
+                Some(self.not_exported.lines().join("\n")).filter(|it| !it.is_empty()),
+            ),
             ("Options", (!options.is_empty()).then(|| options.join("\n"))),
             ("Files", self.files.as_ref().map(Listing::sent)),
             ("Left out", self.files.as_ref().and_then(Listing::left_out)),
@@ -121,13 +137,6 @@ impl<'a> DryRun<'a> {
             }
         }
         text
-    }
-}
-
-fn describe_mode(mode: Mode) -> &'static str {
-    match mode {
-        Mode::Sbatch => "sbatch: the script runs once, on the first node, and can start steps",
-        Mode::Drigs => "drigs: the script runs on each node, and cannot start steps",
     }
 }
 

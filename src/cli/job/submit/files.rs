@@ -26,7 +26,7 @@ use drigs_client::spec::{
 };
 use drigs_core::model::{
     BlobHash, Bytes, Collect as _, Files, GitHistory, GitState, JobSpec, Project, Remote,
-    Sort as _, TreeRef,
+    Sort as _, TreeRef, submit_context::SUBDIRECTORY,
 };
 
 /// A dummy reference to uploaded files, so that a job spec can be validated before its files are uploaded.
@@ -71,6 +71,9 @@ impl Upload {
         links::redirect(&mut selection, &paths);
         warnings.extend(links::broken(&selection).take(MAX_WARNINGS));
         let size = selection.size();
+        if let Some(here) = selection.here.to_str().filter(|it| !it.is_empty()) {
+            draft.env.insert(SUBDIRECTORY.to_owned(), here.to_owned());
+        }
         Ok(Some(Upload {
             selection: Arc::new(selection),
             directory,
@@ -122,6 +125,7 @@ impl Upload {
         let is_kept = |name: &Path| !venvs.keys().any(|venv| name.starts_with(venv));
         selection.files.retain(|name, _| is_kept(name));
         selection.left_out.retain(|name, _| is_kept(name));
+        selection.empty_directories.retain(|name| is_kept(name));
         selection.left_out.extend(venvs);
         let size = selection.size();
         Some(Upload { selection: Arc::new(selection), size, warnings, ..self.clone() })
@@ -218,8 +222,12 @@ impl Upload {
             return Err(self.too_large(&format!("the limit is {limit}")));
         }
         // A worker would refuse such a path in embedded files too.
-        if let Some(error) =
-            self.selection.files.keys().find_map(|it| blob::relative_path(it).err())
+        if let Some(error) = self
+            .selection
+            .files
+            .keys()
+            .chain(&self.selection.empty_directories)
+            .find_map(|it| blob::relative_path(it).err())
         {
             return Err(self.span.error(format!("{error}, or list it in .drigsignore")).into());
         }
@@ -329,7 +337,7 @@ impl Upload {
 
     /// Returns a warning if `word` is the name of something that exists here and is left out. The job's own results do not count.
     fn left_out_warning(&self, word: &str, spec: &JobSpec) -> Option<String> {
-        let name = Path::new(word.trim_start_matches("./"));
+        let name = &*self.selection.here.join(word.trim_start_matches("./"));
         let (above, entry) =
             name.ancestors().find_map(|it| self.selection.left_out.get_key_value(it))?;
         let path: PathBuf = entry.path.join(name.strip_prefix(above).ok()?).components().collect();

@@ -10,8 +10,14 @@ use serde_json::{Value, json};
 use super::files::possible_paths;
 use crate::context::platform::NO_EXPORT_ALL;
 use drigs_client::spec::{self, Draft, InputError, Span, SubmitContext};
-use drigs_core::model::JobSpec;
-use drigs_core::model::submit_context::{self, Export, SCRIPT, STDIN_SCRIPT, SUBMIT_DIR};
+use drigs_core::model::submit_context::{
+    self, Export, PROJECT_PATH, SCRIPT, STDIN_SCRIPT, SUBMIT_DIR,
+};
+use drigs_core::model::{
+    JobSpec,
+    exports::{self, LeftBehind},
+    own_directory::project_path,
+};
 
 const SEND_FILES: &str = "to send this directory, add --project or --files .; to use files that the workers have, name their directory with --chdir";
 
@@ -68,6 +74,19 @@ pub fn finish(mut draft: Draft, context: &SubmitContext) -> Result<JobSpec, Inpu
     draft.finish(&SubmitContext { directory: None, ..context.clone() })
 }
 
+/// Records what the leader cannot know without the submitter's directory: the project's path, or that the job has no directory.
+pub fn record_directory(spec: &mut JobSpec, directory: &str) {
+    if spec.has_files() {
+        let depth = spec.subdirectory().map_or(0, |it| it.split('/').count());
+        let top =
+            Path::new(directory).ancestors().nth(depth).and_then(Path::to_str).unwrap_or(directory);
+        spec.env.entry(PROJECT_PATH.to_owned()).or_insert_with(|| project_path(top));
+    } else if spec.host_directory().is_none() && !spec.uses_container() && !spec.may_have_own_dir()
+    {
+        spec.leave_directory_later();
+    }
+}
+
 impl Laptop {
     /// Describes this process, whose working directory is `directory`.
     pub fn current(directory: &str) -> Laptop {
@@ -85,7 +104,12 @@ impl Laptop {
     /// # Errors
     /// The job names a path of this machine, or a file that it will not get.
     pub fn check(&self, spec: &JobSpec) -> Result<Option<String>, InputError> {
-        let (mut job, stdio) = (spec::to_job_file(spec), &spec.batch().stdio);
+        // Many tools export a path in the home directory, which the job never uses.
+        let mut named = spec.clone();
+        if LeftBehind::of(&spec.env).is_some() {
+            exports::take(&mut named.env);
+        }
+        let (mut job, stdio) = (spec::to_job_file(&named), &spec.batch().stdio);
         job["execution"]["entrypoint"] = json!(submit_context::display_command(spec));
         job["#SBATCH"] = json!([stdio.stdin, stdio.stdout, stdio.stderr]);
         self.check_setting("", &job)?;
@@ -101,7 +125,9 @@ impl Laptop {
             let message = format!("`{path}` is a path on this laptop; give a path on the workers");
             return Err(Span::new("the container").error(message));
         }
-        let has_directory = spec.env.contains_key(SUBMIT_DIR) || spec.uses_container();
+        let has_directory = spec.env.contains_key(SUBMIT_DIR)
+            || spec.uses_container()
+            || (spec.has_empty_directory() && !spec.misses_directory());
         if has_directory && !spec.has_files() {
             return Ok(None);
         }

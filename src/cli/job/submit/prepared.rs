@@ -2,14 +2,17 @@
 
 use std::{fs, io::Read as _};
 
-use super::context::{self, Origin};
+use super::context;
 use super::laptop::{self, Laptop};
 use super::{added_files, files::Upload, project};
 use crate::context::platform::Platform;
 use crate::{Failure, Screen, Session};
 use drigs_client::api::{ApiError, ErrorReason, SubmitRequest, Submitted, blob::is_incomplete};
 use drigs_client::spec::{Draft, InputError, SubmitContext, files::Selection, launchers};
-use drigs_core::model::{DirectoryId, JobSpec, submit_context};
+use drigs_core::model::{
+    DirectoryId, JobSpec, exports,
+    submit_context::{Export, SEALED_VARIABLES, SUBDIRECTORY},
+};
 
 /// A validated job whose `--files` are not uploaded yet.
 #[derive(Clone, Debug)]
@@ -20,18 +23,32 @@ pub struct Prepared {
 }
 
 impl Prepared {
+    /// Whether the job is certain to run in another directory than the submitter's.
+    pub(super) fn leaves_this_directory(&self) -> bool {
+        let has_own = self.spec.has_files() || self.spec.has_empty_directory();
+        has_own || self.upload.is_some() || self.laptop.is_some()
+    }
+
     pub(super) fn new(draft: Draft, env: &SubmitContext) -> Result<Prepared, InputError> {
         let directory = env.directory.as_deref().unwrap_or("/");
         let (draft, platform) = (project::with_defaults(draft, directory)?, Platform::current()?);
         let draft = context::with_default_export(draft)?;
-        let origin = Origin::of(&draft);
+        let exports_usual = draft.export.unwrap_or_default() == Export::Usual;
         let draft = match platform {
             Platform::Linux => context::capture(draft),
             Platform::Laptop => laptop::with_relative_script(draft, directory),
         };
         let mut prepared = Prepared::from_complete(draft, env, platform)?;
-        if platform == Platform::Linux && !prepared.has_files() {
-            origin.record(&mut prepared.spec)?;
+        if let Some(dir) = prepared.spec.env.get_mut(SUBDIRECTORY) {
+            // The leader then makes the job's paths relative to the upload's top.
+            dir.insert_str(0, "./");
+        }
+        if exports_usual {
+            context::add_exports(&mut prepared.spec, platform);
+        }
+        match platform {
+            Platform::Linux => context::identify(&mut prepared.spec)?,
+            Platform::Laptop => laptop::record_directory(&mut prepared.spec, directory),
         }
         Ok(prepared)
     }
@@ -40,22 +57,23 @@ impl Prepared {
     ///
     /// # Errors
     /// A setting is invalid.
-    pub fn repeated(draft: Draft, screen: &Screen<'_>) -> Result<Prepared, InputError> {
+    pub fn repeated(mut draft: Draft, screen: &Screen<'_>) -> Result<Prepared, InputError> {
         let platform = Platform::current()?;
         let captures = draft.export.is_some() && platform == Platform::Linux;
+        if draft.export.is_some() {
+            exports::take(&mut draft.env);
+            draft.env.remove(SEALED_VARIABLES);
+        }
         let draft = if captures { context::capture(draft) } else { draft };
         let mut prepared = Prepared::from_complete(draft, &submit_env(screen), platform)?;
-        if captures {
-            prepared.spec.env.remove(submit_context::SHELL_VARIABLES);
-        }
         // The owner may have replaced the directory since.
         let recorded = DirectoryId::of(&prepared.spec);
         let mut renewed = prepared.spec.clone();
-        Origin::DIRECTORY.record(&mut renewed)?;
-        if recorded
-            .zip(DirectoryId::of(&renewed))
-            .is_some_and(|(old, new)| old.is_on_machine_of(&new))
-        {
+        context::identify(&mut renewed)?;
+        let is_own = |new: DirectoryId| {
+            recorded.map_or(new.is_environment, |old| old.is_on_machine_of(&new))
+        };
+        if DirectoryId::of(&renewed).is_some_and(is_own) {
             prepared.spec = renewed;
         }
         Ok(prepared)
@@ -124,7 +142,7 @@ impl Prepared {
     fn read_script(&self, path: &std::path::Path) -> Option<String> {
         match self.upload {
             Some(_) if path.is_relative() => {
-                let path = path.strip_prefix(".").unwrap_or(path);
+                let path = &self.selection()?.here.join(path.strip_prefix(".").unwrap_or(path));
                 String::from_utf8(self.read_uploaded(path, launchers::MAX_FILE_BYTES).ok()??).ok()
             }
             Some(_) | None => launchers::read_shared(&self.spec, path),

@@ -39,8 +39,6 @@ pub struct About {
 pub struct Origin {
     /// The path at which the job saw the directory.
     pub path: String,
-    /// Whether a worker has certainly chosen `path`. Release 0.7.0 could take it from a job's file, and passed it on to later jobs.
-    pub is_verified: bool,
     /// When the uploaded files were last modified, apart from those in `edited`.
     pub uploaded_at: Option<SystemTime>,
     /// The uploaded files that a resume has changed, and when.

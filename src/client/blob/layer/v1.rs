@@ -52,7 +52,7 @@ pub fn convert(entries: &[Entry], json: &[u8]) -> Option<(Description, Vec<Optio
     let (last, entries) = entries.split_last()?;
     if trailer::has_name(last) {
         let mut old: Manifest<Vec<_>, Pairs> = serde_json::from_slice(json).ok()?;
-        old.origin.as_mut()?.rest.is_verified = false;
+        old.origin.as_ref()?;
         let (all, links) = (std::mem::take(&mut old.attributes), std::mem::take(&mut old.links));
         let count = entries.iter().filter(|it| !is_link(it)).count();
         return (all.len() == count).then(|| old.describe(entries, all, links));

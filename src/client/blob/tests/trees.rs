@@ -258,7 +258,7 @@ async fn a_file_with_the_name_of_the_manifest_is_data() {
 }
 
 #[tokio::test]
-async fn the_manifest_of_a_released_tree_is_read_but_its_path_is_not_trusted() {
+async fn the_manifest_of_a_released_tree_is_read() {
     let (_, store) = new_store();
     for (text, is_manifest) in [
         (r#"{"origin":{"path":"/data/attempts/1.0.1/files","is_verified":true}}"#, true),
@@ -268,11 +268,7 @@ async fn the_manifest_of_a_released_tree_is_read_but_its_path_is_not_trusted() {
         let item = file(MANIFEST_NAME, text);
         let tree = forge(&store, &item, [&[0], text.as_bytes()].concat(), text.len() as u64).await;
         let (files, manifest) = tree.describe().await.unwrap();
-        assert_eq!(
-            manifest.about.origin.map(|it| it.is_verified),
-            is_manifest.then_some(false),
-            "{text}"
-        );
+        assert_eq!(manifest.about.origin.is_some(), is_manifest, "{text}");
         assert_eq!(get(&files, "").await.unwrap(), Vec::from_iter((!is_manifest).then_some(item)));
     }
 }

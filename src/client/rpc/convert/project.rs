@@ -28,11 +28,12 @@ message!(DatasetId <=> DatasetId { owner, name, version });
 message!(Dataset <=> Dataset { id, source, shared, created_at: created_at_ms });
 wrapper!(DatasetSource => DatasetSource.kind);
 oneof!(DatasetSource <=> dataset_source::Kind { Stored { tree, path }, Command(command), Path(path) });
-message!(NewDataset <=> NewDataset { name, source, shared, key where super::checks::valid_name });
+message!(NewDataset <=> NewDataset { name, source, shared, contents, key where super::checks::valid_name });
 wrapper!(DatasetChange => DatasetChange.kind);
 oneof!(DatasetChange <=> dataset_change::Kind {
     Create { owner, dataset, gc_epoch },
     Delete { owner, name, version },
+    RecordContents { id, contents },
 });
 
 wrapper!(Vec<Dataset> => DatasetList.datasets);

@@ -156,6 +156,7 @@ impl Wire<proto::StreamRequest> for StreamRequest {
         let target = match &self.target {
             StreamTarget::Port(port) => Target::Port((*port).into()),
             StreamTarget::Exec => Target::Exec(true),
+            StreamTarget::Stdio => Target::Stdio(true),
             StreamTarget::Files(path) => Target::Files(path.clone()),
             StreamTarget::Output(request) => {
                 Target::Output(serde_json::to_string(request).expect("it has a JSON form"))
@@ -170,6 +171,7 @@ impl Wire<proto::StreamRequest> for StreamRequest {
         let target = match request.target.ok_or(Malformed::Missing("request.target"))? {
             Target::Port(port) => StreamTarget::Port(Wire::from_proto(port, "request.port")?),
             Target::Exec(_) => StreamTarget::Exec,
+            Target::Stdio(_) => StreamTarget::Stdio,
             Target::Files(path) if path.len() <= MAX_PATH_BYTES => StreamTarget::Files(path),
             Target::Output(json) => {
                 let invalid = Malformed::Invalid { field: "request.output", problem: "unknown" };

@@ -18,10 +18,10 @@ pub const DRIGSIGNORE: &str = ".drigsignore";
 pub struct Patterns(Vec<Rc<(PathBuf, Gitignore)>>);
 
 impl Patterns {
-    /// Adds the patterns of `file`, if it exists, for the paths below `base`. An invalid pattern causes a warning.
+    /// Adds the patterns of `file`, if it exists, for the paths below `base`. An invalid pattern in one of Git's files causes a warning, because Git skips it.
     ///
     /// # Errors
-    /// The file cannot be read.
+    /// The file cannot be read, or is a `.drigsignore` with an invalid pattern.
     pub fn add(
         &mut self,
         file: &Path,
@@ -43,9 +43,13 @@ impl Patterns {
             if !line.starts_with('#')
                 && to_glob(line).is_none_or(|glob| builder.add_line(None, &glob).is_err())
             {
-                warnings.push(format!(
+                let message = format!(
                     "{shown}:{number}: `{line}` is not a valid pattern, so it leaves nothing out; correct its brackets or backslashes"
-                ));
+                );
+                if file.ends_with(DRIGSIGNORE) {
+                    return Err(message);
+                }
+                warnings.push(message);
             }
         }
         let matcher = builder.build().map_err(|error| format!("cannot use `{shown}`: {error}"))?;
@@ -155,10 +159,16 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_pattern_causes_a_warning_and_the_others_apply() {
-        let (patterns, warnings) = read(DRIGSIGNORE, "v[\ndata\\\n[z-a]\n.env");
+    fn an_invalid_pattern_is_refused_unless_git_would_skip_it() {
+        let (patterns, warnings) = read(".gitignore", "v[\ndata\\\n[z-a]\n.env");
         assert_eq!(warnings.len(), 3);
-        assert!(warnings[1].contains(".drigsignore:2: `data\\` is not a valid"), "{warnings:?}");
+        assert!(warnings[1].contains(".gitignore:2: `data\\` is not a valid"), "{warnings:?}");
         assert!(patterns.excludes(Path::new(".env"), false));
+
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(DRIGSIGNORE);
+        fs::write(&path, ".env\nv[").unwrap();
+        let error = Patterns::default().add(&path, Path::new(""), &mut Vec::new()).unwrap_err();
+        assert!(error.contains(".drigsignore:2: `v[` is not a valid"), "{error}");
     }
 }

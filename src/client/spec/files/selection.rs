@@ -22,6 +22,10 @@ pub struct Selection {
     pub files: BTreeMap<PathBuf, Selected>,
     /// An entry for a directory stands for all of its files that are not in `files`.
     pub left_out: BTreeMap<PathBuf, LeftOut>,
+    /// The directories in which no file or directory is uploaded.
+    pub empty_directories: BTreeSet<PathBuf>,
+    /// The name of the submitter's directory. It is empty unless a path above that is uploaded.
+    pub here: PathBuf,
     /// The names of the paths that the user gave.
     pub roots: Vec<PathBuf>,
     pub warnings: Vec<String>,
@@ -58,25 +62,49 @@ pub enum Reason {
 }
 
 impl Selection {
-    /// Selects the files at and below absolute `paths`. A path under `directory` is named relative to it, and any other by its last
-    /// component. The paths themselves are never ignored, and links in them are followed.
+    /// Selects the files at and below absolute `paths`. The top of the upload is the highest of them that contains `directory`, or
+    /// else `directory`. A path under the top is named relative to it, and any other by its last component. The paths themselves are never ignored, and links in them are followed.
     ///
     /// # Errors
-    /// A path does not exist or cannot be listed.
+    /// A path does not exist or cannot be listed, or two files would get one name.
     pub fn new(paths: &[PathBuf], directory: &Path) -> Result<Selection, String> {
-        let mut all = Selection::default();
+        let top =
+            paths.iter().filter(|it| directory.starts_with(it)).min().map_or(directory, |it| it);
+        let here = directory.strip_prefix(top).unwrap_or(directory).to_owned();
+        let (mut all, directory) = (Selection { here, ..Selection::default() }, top);
         for path in paths {
             let name = path.strip_prefix(directory).ok().or(path.file_name().map(Path::new));
             let name = name.unwrap_or(Path::new(""));
             let found = Selection::of_path(path, name, directory)?;
             for (name, file) in found.files {
-                all.merge(name, file);
+                all.merge(name, file)?;
             }
             all.left_out.extend(found.left_out);
+            all.empty_directories.extend(found.empty_directories);
             all.warnings.extend(found.warnings);
             all.roots.push(name.to_owned());
         }
         all.resolve_overlaps();
+        // The walk has listed all directories. The job needs its own even if that is ignored.
+        let mut directories = std::mem::take(&mut all.empty_directories);
+        directories.insert(all.here.clone());
+        let names = directories.iter().chain(all.files.keys());
+        if let Some(name) = names
+            .flat_map(|it| it.ancestors().skip(1))
+            .chain(directories.iter().map(|it| &**it))
+            .find(|it| all.files.contains_key(*it))
+        {
+            return Err(format!(
+                "a file and a directory would both get the name `{}` in the job's working directory; upload a directory that contains both",
+                name.display()
+            ));
+        }
+        let is_empty = |it: &&PathBuf| {
+            let has_inner =
+                directories.range((*it).clone()..).nth(1).is_some_and(|next| next.starts_with(it));
+            !it.as_os_str().is_empty() && !has_inner && !all.contains(it)
+        };
+        all.empty_directories = directories.iter().filter(is_empty).cloned().collect();
         Ok(all)
     }
 
@@ -89,21 +117,24 @@ impl Selection {
         Bytes(self.files.values().fold(0, |sum, file| file.size.0.saturating_add(sum)))
     }
 
-    fn merge(&mut self, name: PathBuf, file: Selected) {
+    fn merge(&mut self, name: PathBuf, file: Selected) -> Result<(), String> {
         // A link that the user also named is replaced by its target.
         let leads_to = |link: &Selected, target: &Selected| {
             fs::canonicalize(&link.path).is_ok_and(|it| it == target.path)
         };
         match self.files.get(&name) {
-            Some(earlier) if earlier.path == file.path || leads_to(&file, earlier) => return,
-            Some(earlier) if !leads_to(earlier, &file) => self.warnings.push(format!(
-                "`{}` replaces `{}`, because both get the same name in the job's working directory",
-                file.path.display(),
-                earlier.path.display()
-            )),
+            Some(earlier) if earlier.path == file.path || leads_to(&file, earlier) => return Ok(()),
+            Some(earlier) if !leads_to(earlier, &file) => {
+                return Err(format!(
+                    "`{}` and `{}` would get the same name in the job's working directory; upload a directory that contains both",
+                    file.path.display(),
+                    earlier.path.display()
+                ));
+            }
             Some(_) | None => {}
         }
         self.files.insert(name, file);
+        Ok(())
     }
 
     fn of_path(path: &Path, name: &Path, directory: &Path) -> Result<Selection, String> {
@@ -168,6 +199,7 @@ impl Selection {
         let mut pending = vec![(root.to_owned(), name.to_owned(), rules, own.clone())];
         while let Some((directory, name, rules, mut own)) = pending.pop() {
             own.add(&directory.join(DRIGSIGNORE), &name, &mut self.warnings)?;
+            self.empty_directories.insert(name.clone());
             let mut paths = rules.listed(&directory);
             paths.extend(entries(&directory).map_err(|error| read_error(&directory, &error))?);
             for path in paths {
@@ -180,8 +212,14 @@ impl Selection {
                 let is_directory = metadata.is_dir();
                 if !is_special(&metadata) && rules.ignores(&path, is_directory) {
                     // Git does not list an empty directory either.
+                    let is_wanted = is_directory && !own.excludes(&name, true);
                     if !is_directory || has_files(&path) {
+                        // Rules for names may have left out all of its files.
+                        let is_kept = is_wanted && !is_ignored_directory(&path, root);
+                        self.empty_directories.extend(is_kept.then(|| name.clone()));
                         self.left_out.insert(name, LeftOut { path, reason: Reason::Gitignore });
+                    } else if is_wanted {
+                        pending.push((path, name, Rules::Disabled, own.clone()));
                     }
                 } else if own.excludes(&name, is_directory) {
                     self.left_out.insert(name, LeftOut { path, reason: Reason::Drigsignore });

@@ -1,20 +1,8 @@
 //! Reads the `#SBATCH` lines of a script.
 
-use serde::Serialize;
-
 use super::getopt::{self, Setting};
 use super::table::Program;
 use crate::spec::{InputError, Span};
-
-/// The set of defaults with which a script runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
-#[serde(rename_all = "lowercase")]
-pub enum Mode {
-    /// Run once, on the first node, with your whole environment and with `srun`. Refuse unsupported `#SBATCH` options
-    Sbatch,
-    /// Run on each node, with only your Python environment and without `srun`. Warn about unsupported `#SBATCH` options
-    Drigs,
-}
 
 /// One `#SBATCH` line.
 #[derive(Debug, Default)]
@@ -22,7 +10,6 @@ pub struct Directive {
     pub settings: Vec<Setting>,
     /// The warnings about the line, each with its location.
     pub warnings: Vec<String>,
-    pub word_count: usize,
 }
 
 /// Returns the numbered lines before a script's first command. As in Slurm, only those can be directives.
@@ -37,38 +24,20 @@ impl Directive {
     /// Parses a line of the [`header`]. Returns `None` if it is not an `#SBATCH` line.
     ///
     /// # Errors
-    /// A quote is not closed, or in [`Mode::Sbatch`] a word is not an option.
-    pub fn parse(line: &str, span: &Span, mode: Mode) -> Result<Option<Directive>, InputError> {
+    /// A quote is not closed, or a word is not an option.
+    pub fn parse(line: &str, span: &Span) -> Result<Option<Directive>, InputError> {
         let Some(text) = line.strip_prefix(Self::MARKER) else { return Ok(None) };
         let (words, is_cut) = split(text).ok_or_else(|| span.error("a quote is not closed"))?;
-        let mut directive = Directive { word_count: words.len(), ..Directive::default() };
+        let mut directive = Directive::default();
         let mut warn = |message: String| directive.warnings.push(span.error(message).to_string());
         if let Some(word) = words.last().filter(|_| is_cut) {
             warn(format!("the `#` after `{word}` starts a comment; quote a value that has a `#`"));
         }
         let mut rest = words.as_slice();
         while let Some(word) = rest.first().filter(|_| rest != ["--"]) {
-            let problem = match getopt::next(Program::Sbatch, &mut rest) {
-                Some(Ok(settings)) => {
-                    directive.settings.extend(settings);
-                    continue;
-                }
-                Some(Err(message)) => {
-                    // The word after an unknown option may be its value.
-                    if !word.contains('=') && rest.first().is_some_and(|it| !it.starts_with('-')) {
-                        rest = &rest[1..];
-                    }
-                    message
-                }
-                None => {
-                    rest = &rest[1..];
-                    not_an_option(word)
-                }
-            };
-            match mode {
-                Mode::Sbatch => return Err(span.error(problem)),
-                Mode::Drigs => warn(format!("`{word}` is ignored: {problem}")),
-            }
+            let settings = getopt::next(Program::Sbatch, &mut rest)
+                .unwrap_or_else(|| Err(not_an_option(word)));
+            directive.settings.extend(settings.map_err(|problem| span.error(problem))?);
         }
         Ok(Some(directive))
     }
@@ -113,8 +82,8 @@ mod tests {
     use super::*;
 
     /// Describes the settings and warnings of a line, or its error.
-    fn parse(line: &str, mode: Mode) -> String {
-        match Directive::parse(&format!("#SBATCH{line}"), &Span::new("2"), mode) {
+    fn parse(line: &str) -> String {
+        match Directive::parse(&format!("#SBATCH{line}"), &Span::new("2")) {
             Ok(directive) => {
                 let Directive { settings, warnings, .. } = directive.unwrap();
                 let settings =
@@ -126,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn both_modes_read_the_same_words() {
+    fn words_are_read_as_slurm_does() {
         for (line, expected) in [
             (" -J 'a b' -c1 # it's", "job-name=a b|cpus-per-task=1"),
             (
@@ -140,9 +109,7 @@ mod tests {
             ("\t--acctg-freq=task=60,energy=30", "acctg-freq=task=60,energy=30"),
             (" -J 'a", "error 2: a quote is not closed"),
         ] {
-            for mode in [Mode::Sbatch, Mode::Drigs] {
-                assert_eq!(parse(line, mode), expected, "{mode:?}");
-            }
+            assert_eq!(parse(line), expected);
         }
     }
 
@@ -154,24 +121,20 @@ mod tests {
             ("--tiem 5", "unrecognized option '--tiem'; did you mean '--time'?"),
         ] {
             let line = format!(" -J big {words} -c2");
-            assert!(parse(&line, Mode::Sbatch).starts_with(&format!("error 2: {expected}")));
-            let lenient = parse(&line, Mode::Drigs);
-            assert!(lenient.starts_with("job-name=big|cpus-per-task=2|2: `"), "{lenient}");
-            assert!(lenient.contains(expected) && lenient.matches('|').count() == 2, "{lenient}");
+            assert!(parse(&line).starts_with(&format!("error 2: {expected}")));
         }
     }
 
     #[test]
     fn the_equals_sign_after_a_short_option_is_part_of_the_value() {
-        assert_eq!(parse(" -J=a", Mode::Sbatch), "job-name==a");
-        assert_eq!(parse(" -J=a", Mode::Drigs), "job-name==a");
+        assert_eq!(parse(" -J=a"), "job-name==a");
     }
 
     #[test]
     fn directives_end_at_the_first_command() {
         let text =
             "#!/bin/sh\n#SBATCH -n1\n\n##SBATCH -n2\n #SBATCH -n3\n#SBATCH -n4\nls\n#SBATCH -n5";
-        let is_directive = |line| Directive::parse(line, &Span::new(""), Mode::Sbatch).unwrap();
+        let is_directive = |line| Directive::parse(line, &Span::new("")).unwrap();
         let found = header(text).filter_map(|(number, line)| is_directive(line).map(|_| number));
         assert_eq!(found.collect::<Vec<_>>(), [2, 6]);
     }

@@ -24,7 +24,7 @@ fn flags_files_and_scripts_give_the_same_constraints() {
     assert_eq!(spec.dependency_texts().collect::<Vec<_>>().join(" "), expected);
     assert_eq!(spec.constraints().exclude, ["g1".into(), "g2".into()].into());
 
-    let text = format!("#!/bin/sh\n#SBATCH --dependency={list} --exclude=g[1-2]\ntrue\n");
+    let text = format!("#!/bin/sh\n#DRIGS --dependency={list} --exclude=g[1-2]\ntrue\n");
     let script = read_script("job.sh", &text, &[], &|_| None).unwrap();
     assert_eq!(finish(script.draft.clone()).unwrap().constraints, spec.constraints);
     let overridden = finish(flags("-d 3").unwrap().over(script.draft)).unwrap();

@@ -153,92 +153,6 @@ fn scripts() {
     "##]],
     );
     script(
-        "#!/bin/sh\n#SBATCH --job-name=old -p gpu\n#SBATCH --gres=gpu:a100:2\n#SBATCH -c4 --mem=8G --time=1-00:00\n\
-         #SBATCH --array=0-9%3\n#SBATCH --signal=B:USR1@60 --export=ALL,A=1 -N 2-4\n\
-         #SBATCH --output=%j.out\n#SBATCH -n 4 --mail-type ALL --foo=bar --baz 3 --requeue -H\nls\n",
-        expect![[r##"
-            array = {"indices":"0-9","max_running":3}
-            checkpoint = {"dir":null,"interval":"300s","notice":{"before":"60s","signal":10}}
-            command = ["/bin/sh","-c","#!/bin/sh\n#SBATCH --job-name=old -p gpu\n#SBATCH --gres=gpu:a100:2\n#SBATCH -c4 --mem=8G --time=1-00:00\n#SBATCH --array=0-9%3\n#SBATCH --signal=B:USR1@60 --export=ALL,A=1 -N 2-4\n#SBATCH --output=%j.out\n#SBATCH -n 4 --mail-type ALL --foo=bar --baz 3 --requeue -H\nls\n","job.sh","a b","--lr=1"]
-            env.A = "1"
-            env.SLURM_ARRAY_TASK_COUNT = "10"
-            env.SLURM_ARRAY_TASK_MAX = "9"
-            env.SLURM_ARRAY_TASK_MIN = "0"
-            env.SLURM_CPUS_ON_NODE = "4"
-            env.SLURM_CPUS_PER_TASK = "4"
-            env.SLURM_GPUS = "4"
-            env.SLURM_GPUS_ON_NODE = "2"
-            env.SLURM_JOB_NAME = "old"
-            env.SLURM_JOB_NUM_NODES = "2"
-            env.SLURM_JOB_PARTITION = "gpu"
-            env.SLURM_MEM_PER_NODE = "8192"
-            env.SLURM_NNODES = "2"
-            env.SLURM_SUBMIT_DIR = "/home/ada"
-            held = true
-            layout = {"nodes":2}
-            name = "old"
-            notify = {"on":["start","end","fail"],"optional":true}
-            queue = "gpu"
-            request.cpus = 4
-            request.gpus.count = 2
-            request.gpus.model = "a100"
-            request.memory = 8589934592
-            time_limit = "86400s"
-            ! bin/job.sh:7: `--output` is ignored: submit the script with `drigs slurm sbatch` to apply it
-            ! bin/job.sh:8: `--foo=bar` is ignored: unrecognized option '--foo'; did you mean '--qos'?
-            ! bin/job.sh:8: `--baz` is ignored: unrecognized option '--baz'; did you mean '--bb'?
-            ! bin/job.sh:8: `--ntasks` is ignored: submit the script with `drigs slurm sbatch` to apply it
-            ! bin/job.sh:8: `--requeue` is ignored: submit the script with `drigs slurm sbatch` to apply it
-        "##]],
-    );
-    script(
-        "#!/bin/sh\n#SBATCH --ntasks-per-node=2 -N 2 -a 3-9\n# srun\nmkdir $HOME/$SLURM_JOB_ID-$SLURM_JOBID # sbatch\n\
-         export SLURM_MINE=1\necho $SLURM_MINE ${SLURM_PROCID:-0} $SLURM_NTASKS\n\
-         HEAD=$(scontrol show hostnames $SLURM_JOB_NODELIST)\nsrun --ntasks=4 python train.py $SLURM_WHATEVER\nsrun hostname\n",
-        expect![[r##"
-            array = {"indices":"3-9","max_running":null}
-            command = ["/bin/sh","-c","#!/bin/sh\n#SBATCH --ntasks-per-node=2 -N 2 -a 3-9\n# srun\nmkdir $HOME/$SLURM_JOB_ID-$SLURM_JOBID # sbatch\nexport SLURM_MINE=1\necho $SLURM_MINE ${SLURM_PROCID:-0} $SLURM_NTASKS\nHEAD=$(scontrol show hostnames $SLURM_JOB_NODELIST)\nsrun --ntasks=4 python train.py $SLURM_WHATEVER\nsrun hostname\n","job.sh","a b","--lr=1"]
-            env.SLURM_ARRAY_TASK_COUNT = "7"
-            env.SLURM_ARRAY_TASK_MAX = "9"
-            env.SLURM_ARRAY_TASK_MIN = "3"
-            env.SLURM_CPUS_ON_NODE = "1"
-            env.SLURM_CPUS_PER_TASK = "1"
-            env.SLURM_GPUS_ON_NODE = "0"
-            env.SLURM_JOB_NAME = "job.sh"
-            env.SLURM_JOB_NUM_NODES = "2"
-            env.SLURM_JOB_PARTITION = "default"
-            env.SLURM_NNODES = "2"
-            env.SLURM_NTASKS = "4"
-            env.SLURM_NTASKS_PER_NODE = "2"
-            env.SLURM_SUBMIT_DIR = "/home/ada"
-            layout = {"nodes":2}
-            name = "job.sh"
-            ! bin/job.sh:2: `--ntasks-per-node` is ignored: submit the script with `drigs slurm sbatch` to apply it
-            ! bin/job.sh:4: `SLURM_JOBID` is not set: use `$SLURM_JOB_ID`
-            ! bin/job.sh:7: `scontrol` is a Slurm command: use `$MASTER_ADDR` for the first node's address, and `drigs requeue` to run a job again
-            ! bin/job.sh:7: `SLURM_JOB_NODELIST` is not set: `$MASTER_ADDR` is the first node
-            ! bin/job.sh:8: `srun` is a Slurm command: it works only with `--script-mode sbatch`; this script runs once on each node, and once for each GPU with `#DRIGS --backend distributed`
-            ! bin/job.sh:8: `SLURM_WHATEVER` is not set: docs/reference/job-variables.md lists the job variables
-        "##]],
-    );
-    script(
-        "#!/bin/sh\n#SBATCH -w gpu-box-1\n#SBATCH --nodelist=a[1-3]\nls\n",
-        expect![[r##"
-            command = ["/bin/sh","-c","#!/bin/sh\n#SBATCH -w gpu-box-1\n#SBATCH --nodelist=a[1-3]\nls\n","job.sh","a b","--lr=1"]
-            env.SLURM_CPUS_ON_NODE = "1"
-            env.SLURM_CPUS_PER_TASK = "1"
-            env.SLURM_GPUS_ON_NODE = "0"
-            env.SLURM_JOB_NAME = "job.sh"
-            env.SLURM_JOB_NUM_NODES = "1"
-            env.SLURM_JOB_PARTITION = "default"
-            env.SLURM_NNODES = "1"
-            env.SLURM_SUBMIT_DIR = "/home/ada"
-            labels.worker = "gpu-box-1"
-            name = "job.sh"
-            ! bin/job.sh:3: `--nodelist` is ignored: submit the script with `drigs slurm sbatch` to apply it
-        "##]],
-    );
-    script(
         "#!/bin/sh\n\n#DRIGS --gpuz 2\nls",
         expect![[
             r#"bin/job.sh:3: unexpected argument '--gpuz' found; a similar argument exists: '--gpus'"#
@@ -258,12 +172,6 @@ fn scripts() {
     );
     script("#!/bin/sh\n#DRIGS -J 'x\nls", expect!["bin/job.sh:2: unclosed quote"]);
     script("#!/bin/sh\n#DRIGS ls\nls", expect!["bin/job.sh:2: unexpected argument 'ls' found"]);
-    script(
-        "#!/bin/sh\n#SBATCH -t soon\nls",
-        expect![[
-            r#"bin/job.sh:2: --time: `soon` is invalid: expected a duration (such as 90s, 30m, 4h, 2d, 1:30:00 or 1-12:00)"#
-        ]],
-    );
     script(
         &format!("#!/bin/sh\n{}", "x".repeat(200_000)),
         expect!["bin/job.sh: the script is 195.3K; the limit is 128K"],

@@ -2,7 +2,9 @@
 
 use expect_test::expect;
 
-use super::{file, flags, script};
+use super::{file, flags};
+use crate::spec::sbatch::{Opt, getopt::Setting};
+use crate::spec::{Span, read_mail_option};
 
 #[test]
 fn events_and_targets() {
@@ -71,38 +73,17 @@ fn invalid_events_and_targets() {
 
 #[test]
 fn slurm_mail_options_never_fail_a_script() {
-    script(
-        "#SBATCH --mail-type=begin,TIME_LIMIT_80,REQUEUE --mail-user=a@example.org,bob\nls",
-        expect![[r##"
-            command = ["/bin/sh","-c","#SBATCH --mail-type=begin,TIME_LIMIT_80,REQUEUE --mail-user=a@example.org,bob\nls","job.sh","a b","--lr=1"]
-            env.SLURM_CPUS_ON_NODE = "1"
-            env.SLURM_CPUS_PER_TASK = "1"
-            env.SLURM_GPUS_ON_NODE = "0"
-            env.SLURM_JOB_NAME = "job.sh"
-            env.SLURM_JOB_NUM_NODES = "1"
-            env.SLURM_JOB_PARTITION = "default"
-            env.SLURM_NNODES = "1"
-            env.SLURM_SUBMIT_DIR = "/home/ada"
-            name = "job.sh"
-            notify = {"on":["start","time-limit"],"optional":true,"to":["a@example.org"]}
-            ! bin/job.sh:1: the mail type `TIME_LIMIT_80` is treated as TIME_LIMIT_90, which notifies at 90% of the time limit
-            ! bin/job.sh:1: unsupported mail type `REQUEUE` is ignored
-            ! bin/job.sh:1: `bob` in `--mail-user` is ignored: expected up to 8 addresses such as ann@example.org
-        "##]],
-    );
-    script(
-        "#SBATCH --mail-user=a@example.org\nls",
-        expect![[r##"
-            command = ["/bin/sh","-c","#SBATCH --mail-user=a@example.org\nls","job.sh","a b","--lr=1"]
-            env.SLURM_CPUS_ON_NODE = "1"
-            env.SLURM_CPUS_PER_TASK = "1"
-            env.SLURM_GPUS_ON_NODE = "0"
-            env.SLURM_JOB_NAME = "job.sh"
-            env.SLURM_JOB_NUM_NODES = "1"
-            env.SLURM_JOB_PARTITION = "default"
-            env.SLURM_NNODES = "1"
-            env.SLURM_SUBMIT_DIR = "/home/ada"
-            name = "job.sh"
-        "##]],
-    );
+    let warnings = |option, value: &str| {
+        let setting = Setting { option, value: value.to_owned() };
+        read_mail_option(&setting, &Span::new("job.sh")).unwrap().1.join("\n")
+    };
+    expect![[r#"
+        the mail type `TIME_LIMIT_80` is treated as TIME_LIMIT_90, which notifies at 90% of the time limit
+        unsupported mail type `REQUEUE` is ignored"#]]
+    .assert_eq(&warnings(Opt::MailType, "begin,TIME_LIMIT_80,REQUEUE"));
+    expect![
+        "`bob` in `--mail-user` is ignored: expected up to 8 addresses such as ann@example.org"
+    ]
+    .assert_eq(&warnings(Opt::MailUser, "a@example.org,bob"));
+    assert_eq!(warnings(Opt::MailUser, "a@example.org"), "");
 }

@@ -9,16 +9,18 @@ use crate::{
     calls::replica::{Applied, Replica, invalid},
     monitoring::spans,
     notify,
+    secrets::JobVariables,
     workers::hub::Sessions,
 };
 use drigs_client::api::{
     ActRequest, Acted, ApiError, ErrorKind, ErrorReason, JobAction, MAX_CANCELLED, MemberAction,
     Position, SubmitRequest, Submitted, TargetRef, WorkerAction,
 };
+use drigs_core::level::SHELL_LEVEL;
 use drigs_core::model::{
-    Gpu, Grant, JobId, JobSpec, Millis, Queue, QueueName, Readers, Reservation, RuleChange,
-    Setting, TaskId, Token, TokenChange, TreeRef, UserName, Worker, WorkerId, check_queue,
-    check_token, check_user, submit_context, typos,
+    Capabilities, Gpu, Grant, JobId, JobSpec, Millis, Queue, QueueName, Readers, Reservation,
+    RuleChange, Setting, TaskId, Token, TokenChange, TreeRef, UserName, Worker, WorkerId,
+    check_queue, check_token, check_user, submit_context, typos,
 };
 use drigs_core::scheduler;
 use drigs_core::state::{Command, Event, State, SubmitJob};
@@ -109,9 +111,13 @@ impl Changes {
         }
         let SubmitRequest { mut spec, user, key, strict, dry_run, user_is_meant: _ } = request;
         check_user(user.as_str()).map_err(invalid)?;
+        JobVariables::check_rerun(&mut spec)?;
+        spec.rebase_paths();
         spec.depend_on_inputs();
         submit_context::remove_secret_values(&mut spec);
         spec.check().map_err(invalid)?;
+        typos::refusal(&spec).map_or(Ok(()), |mistake| Err(invalid(mistake)))?;
+        let unrelayed = self.replica.raft.read(|state| stop_relaying(state, &mut spec));
         let notify_warning = notify::check_submission(&self.replica, &spec, &user).await?;
         if strict || dry_run {
             self.replica.read_barrier().await?;
@@ -138,15 +144,26 @@ impl Changes {
             .chain(artifacts_warning(&spec))
             .chain(dataset_warning(&spec))
             .chain(notify_warning)
+            .chain(unrelayed)
             .collect();
         let mut answer = Submitted { job_id: None, tasks, warnings, at: None };
         let send = |worker: WorkerId, message| self.sessions.send(worker, message);
         let preference = self.sessions.paths.preferred(&self.replica.raft, &user, &mut spec, &send);
-        let Preference { preferred, fallback, warning } = Box::pin(preference).await;
+        let Preference { preferred, fallback, warning } =
+            Box::pin(preference).await.map_err(invalid)?;
         answer.warnings.extend(warning);
         if dry_run {
             self.replica.raft.read(|state| state.check_job(&spec, &user))?;
             return Ok((answer, None));
+        }
+        // An older controller could become the leader, and would not decrypt them.
+        if self.replica.raft.read(|state| state.counters.feature_level >= SHELL_LEVEL) {
+            spec.record_project_path(&serde_json::to_string(&key).expect("a key has a JSON form"));
+            Box::pin(self.sessions.variables.seal(&user, &mut spec)).await?;
+        } else if submit_context::captured(&spec.env).next().is_some() {
+            answer.warnings.push(String::from(
+                "your exported variables are stored unencrypted until all controllers are upgraded",
+            ));
         }
         Ok((answer, Some(Box::new(SubmitJob { preferred, fallback, spec, user, key }))))
     }
@@ -355,10 +372,23 @@ fn submitted_job(events: &[Event]) -> Option<JobId> {
     })
 }
 
+/// Lets a job of `drigs run` start without its relayed streams while no worker is upgraded. Returns a warning about that.
+fn stop_relaying(state: &State, spec: &mut JobSpec) -> Option<String> {
+    state.workers.keys().next()?;
+    if state.workers.values().any(|it| it.capabilities.contains(Capabilities::SHELL)) {
+        return None;
+    }
+    spec.env.remove(submit_context::RELAYED_STREAMS)?;
+    Some(String::from(
+        "until a worker is upgraded, the command gets no input, and its stdout includes its stderr",
+    ))
+}
+
 /// Warns if the tasks of an array may collect their artifacts from one shared working directory.
 fn artifacts_warning(spec: &JobSpec) -> Option<String> {
-    let uses_submit_dir =
-        spec.env.contains_key(submit_context::SUBMIT_DIR) && !spec.uses_container();
+    let uses_submit_dir = spec.env.contains_key(submit_context::SUBMIT_DIR)
+        && !spec.uses_container()
+        && !spec.has_empty_directory();
     let may_share = !spec.has_files() && (uses_submit_dir || spec.working_dir.is_some());
     let message = "tasks that share a working directory will upload each other's artifacts; use --files to give each task its own directory";
     let is_shared = |path: &String| !spec.sweep.as_ref().is_some_and(|it| it.separates_tasks(path));

@@ -18,10 +18,13 @@ pub(super) async fn create(
     replica: &Replica,
     storage: &Storage,
     owner: UserName,
-    dataset: NewDataset,
+    mut dataset: NewDataset,
 ) -> Result<Dataset, ApiError> {
     check_user(owner.as_str()).map_err(invalid)?;
     dataset.check().map_err(|error| invalid(error.message))?;
+    if replica.raft.read(|state| state.counters.feature_level < drigs_core::level::SHELL_LEVEL) {
+        dataset.contents.clear();
+    }
     let limit = Bytes(Limits::default().size);
     let verified = match dataset.source.tree() {
         Some(tree) if tree.size > limit => {

@@ -194,6 +194,9 @@ fn command_for(state: &State, worker: WorkerId, report: &AttemptReport) -> Optio
     // A worker of the previous release lacks the field.
     ending.lacks_directory |= ending.says_it_lacks_directory();
     let is_final = std::mem::take(&mut ending.is_final);
+    ending.is_final = is_final
+        && ending.reason != EndReason::StartFailed
+        && state.counters.feature_level >= drigs_core::level::SHELL_LEVEL;
     let code = ending.cuda_code.take();
     if ending.reason == EndReason::StartFailed {
         let (job, is_mismatch) = (state.jobs.get(&attempt.task.job), code.is_some());

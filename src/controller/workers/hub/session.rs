@@ -7,6 +7,7 @@ use tokio::sync::mpsc;
 use tracing::{info, warn};
 use uuid::Uuid;
 
+use super::opened_specs::{self, OpenedSpecs};
 use super::registration::{ClockOffset, enforces_tenancy};
 use super::sessions::Sessions;
 use crate::leadership::{reconcile, term::Term};
@@ -35,6 +36,7 @@ pub struct Session {
     term: Arc<Term>,
     outbound: mpsc::Sender<ControllerMessage>,
     sent: Sent,
+    specs: OpenedSpecs,
 }
 
 /// What the leader last sent to a worker: the number of the status report that it acknowledged, and the version and the
@@ -71,6 +73,7 @@ impl Session {
             term,
             outbound,
             sent: Sent::default(),
+            specs: OpenedSpecs::default(),
         }
     }
 
@@ -250,6 +253,14 @@ impl Session {
         let Some((orders, renewal, version)) = read else { return false };
         let Some(mut orders) = orders else { return true };
         orders.append(&mut preparations);
+        Box::pin(self.specs.open(&self.hub.variables, &mut orders)).await;
+        let holds = self.hub.raft().read(|state| {
+            opened_specs::withhold(state, self.worker, &mut orders, &self.sent.attempts)
+        });
+        if !holds.is_empty() {
+            // A later message repeats what fails.
+            let _ = Box::pin(self.term.propose(holds)).await;
+        }
         // The settings are read after the assignments, so the worker knows all that preceded those.
         if !self.send_settings().await {
             return false;

@@ -11,6 +11,7 @@ use tracing::warn;
 use uuid::Uuid;
 
 use crate::raft::Raft;
+use crate::secrets::JobVariables;
 use crate::{
     history::{job_metrics::LiveMetrics, live_results::LiveResults, meter::Meter},
     leadership::term::Term,
@@ -35,6 +36,7 @@ pub struct Sessions {
     pub meter: Meter,
     pub metrics: LiveMetrics,
     pub paths: PathQueries,
+    pub variables: JobVariables,
     pub(crate) results: LiveResults,
     /// Notified for each report with [`Report::slow_datasets`].
     pub(crate) slow_download: Notify,
@@ -64,7 +66,11 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 const CLOCK_TOLERANCE_MS: u64 = 60_000;
 
 impl Sessions {
-    pub fn new(raft: Raft, terms: watch::Receiver<Option<Arc<Term>>>) -> Arc<Self> {
+    pub fn new(
+        raft: Raft,
+        terms: watch::Receiver<Option<Arc<Term>>>,
+        variables: JobVariables,
+    ) -> Arc<Self> {
         let meter = Meter::new(&raft);
         Arc::new(Sessions {
             raft,
@@ -72,6 +78,7 @@ impl Sessions {
             live: Mutex::default(),
             logs: LogBroker::default(),
             meter,
+            variables,
             metrics: LiveMetrics::default(),
             paths: PathQueries::default(),
             results: LiveResults::default(),

@@ -149,8 +149,9 @@ pub struct Ending {
     /// database and clears it.
     #[serde(skip)]
     pub metrics: Option<Box<Metrics>>,
-    /// The job's own files caused this start failure, so no other worker need try. Set only in a worker's report.
-    #[serde(skip)]
+    /// The job's own files caused this start failure, so no other worker need try. For any other reason: the command has consumed
+    /// input from `drigs run`, so the task is not retried. Only the latter is stored.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_final: bool,
     /// The attempt did not start, because the worker had no room for it. The task tries other workers, and then waits.
     /// If the attempt is also blameless, it ran and was [crowded out](Ending::is_crowded_out).

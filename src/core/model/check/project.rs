@@ -89,6 +89,12 @@ impl NewDataset {
     /// The name or the source is invalid.
     pub fn check(&self) -> Check {
         check_name(&self.name)?;
+        if self.contents.len() > crate::model::Dataset::MAX_CONTENTS {
+            return invalid(
+                "contents",
+                "the list of the dataset's files exceeds the limit of 64 KiB",
+            );
+        }
         match &self.source {
             DatasetSource::Stored { path, .. } if path.is_empty() => Ok(()),
             DatasetSource::Stored { path, .. } => check_relative_path("path", path),

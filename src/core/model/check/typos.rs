@@ -1,21 +1,16 @@
-//! Warns about sweeps, variables and artifact paths that are valid, but probably not what the user meant.
+//! Finds sweeps, variables and artifact paths that are valid, but probably not what the user meant.
 
 use crate::model::{
-    JobSpec, Sweep, jobs::sweep, path_pattern::PathValues, submit_context::SCRIPT, text::shorten,
+    JobSpec, Sweep,
+    jobs::sweep,
+    path_pattern::PathValues,
+    submit_context::{SCRIPT, script::ScriptCommand},
+    text::shorten,
 };
 
 /// Returns at most one warning for each kind of mistake.
 pub fn warnings(spec: &JobSpec) -> Vec<String> {
-    let of_sweep = |sweep: &Sweep| {
-        [
-            unknown_placeholder(spec, sweep),
-            placeholder_in_code(spec, sweep),
-            placeholder_in_setting(spec, sweep),
-            formatted_placeholder(spec, sweep),
-            split_value(sweep),
-            joined_values(sweep),
-        ]
-    };
+    let of_sweep = |sweep: &Sweep| [split_value(sweep), joined_values(sweep)];
     let of_sweep = spec.sweep.as_deref().into_iter().flat_map(of_sweep);
     of_sweep
         .chain([artifact_list(spec), unexpanded_path(spec), recursive_pattern(spec)])
@@ -25,8 +20,43 @@ pub fn warnings(spec: &JobSpec) -> Vec<String> {
         .collect()
 }
 
+/// Returns why a sweep is refused, if a placeholder would reach its tasks as text.
+pub fn refusal(spec: &JobSpec) -> Option<String> {
+    let sweep = spec.sweep.as_deref()?;
+    let checks =
+        [unknown_placeholder, placeholder_in_code, placeholder_in_setting, formatted_placeholder];
+    let mistake = shorten(checks.iter().find_map(|check| check(spec, sweep))?);
+    Some(format!("{mistake}. If the program needs the braces themselves, pass them from a script"))
+}
+
+/// Returns the words of the command in which braces may be placeholders. That leaves out a submitted script's text, and code in a language
+/// that has its own use for braces.
+fn arguments(spec: &JobSpec) -> impl Iterator<Item = &String> {
+    let script = ScriptCommand::decode(&spec.command).filter(|_| spec.env.contains_key(SCRIPT));
+    let words = script.map_or(&spec.command[..], |it| it.args);
+    let is_code = |index: usize| {
+        let runs = |names: &[&str]| {
+            let mut programs = words[..index].iter().map(|it| it.rsplit('/').next().unwrap_or(it));
+            programs.any(|it| {
+                names.contains(&it.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.'))
+            })
+        };
+        let follows = |option: &str| words[..index].last().is_some_and(|it| it == option);
+        runs(&["awk", "gawk", "mawk", "jq", "sed"])
+            || follows("-c") && runs(&["python"])
+            || follows("-e") && runs(&["perl", "node", "Rscript", "julia"])
+    };
+    words
+        .iter()
+        .enumerate()
+        .filter(move |(index, word)| word.contains('{') && !is_code(*index))
+        .map(|it| it.1)
+}
+
 fn unknown_placeholder(spec: &JobSpec, sweep: &Sweep) -> Option<String> {
-    let arguments = spec.command.iter().filter(|word| !sweep::is_program_text(word));
+    // Templates, such as Jinja's, double their braces.
+    let arguments =
+        arguments(spec).filter(|word| !sweep::is_program_text(word) && !word.contains("{{"));
     // These paths have further placeholders, and validation rejects the unknown ones unless their braces are doubled.
     let (stdio, values) =
         (&spec.batch().stdio, PathValues { sweep: Some(sweep), ..PathValues::default() });
@@ -36,20 +66,18 @@ fn unknown_placeholder(spec: &JobSpec, sweep: &Sweep) -> Option<String> {
     let name = texts.flat_map(|it| placeholders(it)).find(|name| !sweep.0.contains_key(*name))?;
     let known = Vec::from_iter(sweep.0.keys().map(|it| format!("{{{it}}}"))).join(", ");
     Some(format!(
-        "{{{name}}} is not a parameter of the sweep, so every task gets it literally; the placeholders are {known}"
+        "{{{name}}} is not a parameter of the sweep, so every task would get it literally; the placeholders are {known}"
     ))
 }
 
 fn placeholder_in_code(spec: &JobSpec, sweep: &Sweep) -> Option<String> {
-    // In a script, such text is more likely a format string.
-    let is_script = spec.env.contains_key(SCRIPT);
-    let code = spec.command.iter().filter(|word| !is_script && sweep::is_program_text(word));
+    let code = arguments(spec).filter(|word| sweep::is_program_text(word));
     let (typed, name) = code.flat_map(|it| placeholders(it)).find_map(|typed| {
         let similar = || sweep.0.keys().find(|name| name.eq_ignore_ascii_case(typed));
         Some((typed, sweep.0.get_key_value(typed).map(|(name, _)| name).or_else(similar)?))
     })?;
     Some(format!(
-        "the sweep placeholder {{{typed}}} is not replaced in a shell command or other text with spaces, so the job gets it literally; use the environment variable, as in \"${name}\""
+        "the sweep placeholder {{{typed}}} is not replaced in a shell command or other text with spaces, so the job would get it literally; use the environment variable, as in \"${name}\""
     ))
 }
 
@@ -61,13 +89,13 @@ fn placeholder_in_setting(spec: &JobSpec, sweep: &Sweep) -> Option<String> {
     variables.chain(directory).find_map(|(place, text)| {
         let (name, _) = sweep.parameters_in(text).next()?;
         Some(format!(
-            "the sweep placeholder {{{name}}} is not replaced in {place}, so every task gets it literally; set that in a script, from \"${name}\""
+            "the sweep placeholder {{{name}}} is not replaced in {place}, so every task would get it literally; set that in a script, from \"${name}\""
         ))
     })
 }
 
 fn formatted_placeholder(spec: &JobSpec, sweep: &Sweep) -> Option<String> {
-    let arguments = spec.command.iter().filter(|word| !sweep::is_program_text(word));
+    let arguments = arguments(spec).filter(|word| !sweep::is_program_text(word));
     let mut parts = arguments.chain(result_paths(spec)).flat_map(|it| sweep::parts(it));
     parts.find_map(|(_, placeholder)| {
         let typed = placeholder?.0;
@@ -197,7 +225,7 @@ mod tests {
 
     #[track_caller]
     fn check(spec: &JobSpec, start: &str) {
-        let all = warnings(spec);
+        let all = Vec::from_iter(refusal(spec).into_iter().chain(warnings(spec)));
         assert_eq!(all.len(), usize::from(!start.is_empty()), "{all:?}");
         assert!(all.iter().all(|it| it.starts_with(start)), "{all:?}");
     }
@@ -214,6 +242,14 @@ mod tests {
         ] {
             check(&job(&["1"], &["run", word]), start);
         }
+        for innocent in [
+            &["awk", "{print}"][..],
+            &["/bin/python3.12", "-c", "print(f'{lr} {a}')"],
+            &["run", "{{name}}"],
+        ] {
+            check(&job(&["1"], innocent), "");
+        }
+        check(&job(&["1"], &["python", "train.py", "--out={rl}"]), "{rl} is not a parameter");
         let mut spec = job(&["1"], &["run"]);
         spec.batch.get_or_insert_default().stdio.stdout = Some("{job}-{lr}-{{lr}}.out".into());
         check(&spec, "");

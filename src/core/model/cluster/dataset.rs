@@ -46,6 +46,10 @@ pub struct DatasetRecord {
     pub key: IdempotencyKey,
     /// `None` after a deletion. The row of a name's last version remains, so that its number is not reused.
     pub dataset: Option<Dataset>,
+    /// The names and sizes that a command or a worker's path must have, as `drigs_client::dataset_contents` writes them. Empty until
+    /// they are known.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub contents: String,
 }
 
 /// A dataset as a user names it: `[USER/]NAME[@VERSION]`.
@@ -77,6 +81,9 @@ pub struct NewDataset {
     pub source: DatasetSource,
     pub shared: bool,
     pub key: IdempotencyKey,
+    /// The [contents](DatasetRecord::contents) of a path, if the creator's machine has it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub contents: String,
 }
 
 /// A Raft command that changes datasets.
@@ -86,9 +93,16 @@ pub enum DatasetChange {
     Create { owner: UserName, dataset: NewDataset, gc_epoch: Option<u64> },
     /// Deletes one version, or all. Deleting what does not exist succeeds.
     Delete { owner: UserName, name: String, version: Option<u32> },
+    /// Sets the [contents](DatasetRecord::contents) of a version, unless it has them.
+    RecordContents { id: DatasetId, contents: String },
 }
 
 impl Dataset {
+    /// Maximum size of its [contents](DatasetRecord::contents) in bytes.
+    pub const MAX_CONTENTS: usize = 64 << 10;
+    /// The start of the key by which a worker asks for those, as it does for a list of packages. Its directory name follows.
+    pub const CONTENTS_KEY: &str = "dataset:";
+
     /// Returns the name of the dataset's directory on workers. It differs even between clusters that reuse a worker.
     pub fn directory_name(&self) -> String {
         let json = serde_json::to_vec(self).expect("a dataset has no maps");

@@ -4,7 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{
     JobSpec,
-    submit_context::{DIRECTORY_ID, NEEDS_DIRECTORY, SHELL_VARIABLES, SUBMIT_DIR},
+    submit_context::{
+        CONDA_PREFIX, DIRECTORY_ID, NEEDS_DIRECTORY, SHELL_VARIABLES, SUBMIT_DIR, VIRTUAL_ENV,
+    },
 };
 
 /// A directory as one machine sees it. Text that the machine cannot provide is empty. `python/drigs/directory.py` writes the same JSON.
@@ -31,6 +33,12 @@ pub struct DirectoryId {
     pub is_writable: bool,
     /// Whether the submitter allows the job to run in a worker's own copy.
     pub allows_copies: bool,
+    /// Whether this is the job's Python environment, because the job does not run in the submitter's directory.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_environment: bool,
+    /// The other directories from which Python imports, and which a worker must have too.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub code: Vec<DirectoryId>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,11 +66,22 @@ pub enum DirectoryMatch {
 }
 
 impl DirectoryId {
-    /// Returns the recorded directory, if it is the one in which the job runs.
+    /// Returns the recorded directory, if it is the one in which the job runs, or its Python environment.
     pub fn of(spec: &JobSpec) -> Option<DirectoryId> {
         let id: DirectoryId = serde_json::from_str(spec.env.get(DIRECTORY_ID)?).ok()?;
+        if id.is_environment {
+            let is_active =
+                [VIRTUAL_ENV, CONDA_PREFIX].iter().any(|it| spec.env.get(*it) == Some(&id.path));
+            return Some(id).filter(|_| is_active && !spec.uses_container());
+        }
         let allows_copies = id.allows_copies || spec.working_dir.is_some();
         (spec.host_directory() == Some(&id.path)).then_some(DirectoryId { allows_copies, ..id })
+    }
+
+    /// Returns this identity without the times, which change with each new file.
+    pub fn without_times(&self) -> DirectoryId {
+        let code = self.code.iter().map(DirectoryId::without_times).collect();
+        DirectoryId { changed: 0, code, ..self.clone() }
     }
 
     pub fn to_json(&self) -> String {
@@ -127,7 +146,10 @@ fn is_known_and_equal(a: &str, b: &str) -> bool {
 impl JobSpec {
     /// Returns the working directory of a job that brings none, and uses no container.
     pub fn host_directory(&self) -> Option<&String> {
-        let has_own = self.has_files() || self.uses_container() || self.project().links_datasets();
+        let has_own = self.has_files()
+            || self.uses_container()
+            || self.project().links_datasets()
+            || self.has_empty_directory();
         self.working_dir.as_ref().or(self.env.get(SUBMIT_DIR)).filter(|_| !has_own)
     }
 

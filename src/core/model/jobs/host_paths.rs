@@ -31,11 +31,17 @@ pub struct MissingPaths {
 impl HostPaths {
     pub fn of(spec: &JobSpec) -> HostPaths {
         let recorded = |name: &str| spec.env.get(name).filter(|_| !spec.uses_container()).cloned();
-        let has_own_directory =
-            spec.has_files() || spec.working_dir.is_some() || spec.project().links_datasets();
+        let has_own_directory = spec.has_files()
+            || spec.working_dir.is_some()
+            || spec.project().links_datasets()
+            || spec.has_empty_directory();
         HostPaths {
             directory: recorded(SUBMIT_DIR).filter(|_| !has_own_directory),
-            environments: [CONDA_PREFIX, VIRTUAL_ENV].into_iter().filter_map(recorded).collect(),
+            environments: [CONDA_PREFIX, VIRTUAL_ENV]
+                .into_iter()
+                .filter(|_| !spec.misses_directory())
+                .filter_map(recorded)
+                .collect(),
             ..HostPaths::default()
         }
     }

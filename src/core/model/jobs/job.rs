@@ -112,6 +112,8 @@ impl Hold {
     /// The value of `by` for a job that the leader holds, because the store has no room for its results. The hold ends when a task
     /// has stored its artifacts.
     pub const FOR_ROOM: &str = "DRIGS (no room for its results)";
+    /// The value of `by` for a job that the leader holds, because it cannot decrypt the job's exported variables.
+    pub const FOR_KEY: &str = "DRIGS (its variables need a key that is missing from secret-keys/)";
 }
 
 impl Job {

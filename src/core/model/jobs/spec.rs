@@ -474,6 +474,7 @@ impl JobSpec {
     pub fn may_have_own_dir(&self) -> bool {
         let remote = self.remote();
         self.has_files()
+            || self.has_empty_directory()
             || self.project().links_datasets()
             || remote.checkpoint_sync
             || remote.resume.is_some()
@@ -501,7 +502,12 @@ impl JobSpec {
         let has_path = self.uses_container() && self.container.iter().any(|it| it.is_path());
         let has_private_port =
             self.remote().service.as_ref().is_some_and(|it| !it.shared && !it.open_port);
+        let is_like_shell = self.has_empty_directory()
+            || self.subdirectory().is_some()
+            || self.relays("stdin")
+            || self.relays("stdout");
         self.required_capabilities()
+            | if is_like_shell { Capabilities::SHELL } else { Capabilities::NONE }
             | if has_private_port { Capabilities::PRIVATE_PORTS } else { Capabilities::NONE }
             | if has_path { Capabilities::APPTAINER } else { Capabilities::NONE }
     }

@@ -37,13 +37,26 @@ pub const RESOLVED_AT_START: [&str; 3] = [VIRTUAL_ENV, CONDA_PREFIX, SCRIPT];
 pub const DIRECTORY_ID: &str = "DRIGS_DIRECTORY_ID";
 /// Variable by which the leader marks a job that has [directory workers](crate::model::Job::directory_workers).
 pub const NEEDS_DIRECTORY: &str = "DRIGS_NEEDS_DIRECTORY";
-/// Variable that holds the submitter's [`ShellVariables`](crate::model::ShellVariables), as JSON.
+/// Variable that holds the job's [`LeftBehind`](crate::model::exports::LeftBehind), as JSON.
 pub const SHELL_VARIABLES: &str = "DRIGS_SHELL_VARIABLES";
+/// Variable that holds the job's [`Sealed`](crate::model::exports::Sealed) variables.
+pub const SEALED_VARIABLES: &str = "DRIGS_SEALED_VARIABLES";
+/// Variable that marks a job which runs in a new, empty directory. Its value says [why](crate::model::own_directory::ASKED).
+pub const EMPTY_DIRECTORY: &str = "DRIGS_EMPTY_DIRECTORY";
+/// Variable that holds the job's [`project_path`](JobSpec::project_path).
+pub const PROJECT_PATH: &str = "DRIGS_PROJECT_PATH";
+/// Variable that holds the job's [`subdirectory`](JobSpec::subdirectory).
+pub const SUBDIRECTORY: &str = "DRIGS_SUBDIRECTORY";
+/// Variable that lists the standard streams which are [relayed](JobSpec::relays) to `drigs run`, such as `stdin,stdout`.
+pub const RELAYED_STREAMS: &str = "DRIGS_RELAYED_STREAMS";
 /// Placeholder shown instead of the value of a submitter's environment variable to callers who may not read it.
 pub const REDACTED: &str = "<redacted>";
 
+/// What clients and the leader add unasked from [`SHELL_LEVEL`](crate::level::SHELL_LEVEL) on.
+pub(crate) const ADDED_UNASKED: [&str; 4] =
+    [SEALED_VARIABLES, EMPTY_DIRECTORY, PROJECT_PATH, RELAYED_STREAMS];
 const RESERVED_PREFIX: &str = "DRIGS_";
-const CAPTURED_PREFIX: &str = "DRIGS_EXPORT_";
+pub(crate) const CAPTURED_PREFIX: &str = "DRIGS_EXPORT_";
 const TOKEN_VARIABLES: [&str; 2] = ["DRIGS_TOKEN", "DRIGS_API_KEY"];
 /// Minimum length at which an access token is also searched for inside longer text.
 ///
@@ -89,9 +102,9 @@ const UNCAPTURED_PREFIXES: [&str; 5] =
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Export {
     None,
-    /// The job inherits only the submitter's active venv or conda environment.
+    /// The job gets the active venv or conda environment, and the [usual exports](crate::model::exports::add).
     #[default]
-    ActiveEnvironment,
+    Usual,
     All,
 }
 
@@ -143,14 +156,14 @@ fn active_environments(shell: &Variables) -> impl Iterator<Item = (String, Strin
         .filter_map(|(name, root)| Some((name.to_owned(), root?.clone())))
 }
 
-fn is_capturable(name: &str) -> bool {
+pub(crate) fn is_capturable(name: &str) -> bool {
     !name.is_empty()
         && !name.contains(|c: char| c == '=' || c.is_whitespace() || c.is_control())
         && !SESSION_VARIABLES.contains(&name)
         && !UNCAPTURED_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
-fn contains_token(value: &str, shell: &Variables) -> bool {
+pub(crate) fn contains_token(value: &str, shell: &Variables) -> bool {
     let tokens = TOKEN_VARIABLES.iter().filter_map(|name| shell.get(*name));
     tokens.filter(|token| !token.is_empty()).any(|token| {
         value == token || (token.len() >= MIN_EMBEDDED_TOKEN_LEN && value.contains(token))
@@ -159,7 +172,7 @@ fn contains_token(value: &str, shell: &Variables) -> bool {
 
 /// Percent-encodes `%` and control characters in an environment value. Exported shell functions contain line breaks, which a
 /// job's environment variables may not.
-fn escape(value: &str) -> String {
+pub(crate) fn escape(value: &str) -> String {
     let mut escaped = String::new();
     for c in value.chars() {
         if c == '%' || c.is_control() {
@@ -182,13 +195,20 @@ fn unescape(escaped: &str) -> String {
     value
 }
 
-/// Returns the variables that `--export ALL` copied from the submitter's shell. They are stored with the prefix `DRIGS_EXPORT_`,
+/// Returns the variables that were copied from the submitter's shell. They are stored with the prefix `DRIGS_EXPORT_`,
 /// which this function removes.
 pub fn captured(env: &Variables) -> impl Iterator<Item = (String, String)> + '_ {
-    env.iter().filter(|(_, value)| *value != REDACTED).filter_map(|(name, value)| {
+    let copied = env.iter().filter(|(_, value)| *value != REDACTED).filter_map(|(name, value)| {
         let name = name.strip_prefix(CAPTURED_PREFIX).filter(|name| is_capturable(name))?;
         Some((name.to_owned(), unescape(value)))
-    })
+    });
+    // A job that release 0.7.0 has stored has them in its record.
+    #[derive(serde::Deserialize)]
+    struct Record {
+        values: Variables,
+    }
+    let record = env.get(SHELL_VARIABLES).and_then(|it| serde_json::from_str::<Record>(it).ok());
+    copied.chain(record.into_iter().flat_map(|it| it.values))
 }
 
 /// Returns the environment variables that the user set by name, plus the one that holds the submission directory.
@@ -199,6 +219,12 @@ pub fn explicit(env: &Variables) -> impl Iterator<Item = (String, String)> + '_ 
 }
 
 impl JobSpec {
+    /// Whether `drigs run` is the other end of this standard stream: `stdin`, `stdout` or `stderr`. If it has only `stdout`, that includes
+    /// the command's stderr.
+    pub fn relays(&self, stream: &str) -> bool {
+        self.env.get(RELAYED_STREAMS).is_some_and(|it| it.split(',').any(|it| it == stream))
+    }
+
     /// Removes all that is private: the command, the environment, the files and the parameters.
     pub fn redact(&mut self) {
         self.redact_for_reader();
@@ -230,15 +256,17 @@ pub fn umask(env: &Variables) -> Option<u32> {
     u32::from_str_radix(env.get(UMASK)?, 8).ok().filter(|mask| *mask <= 0o777)
 }
 
-/// Hides the values captured by `--export ALL`, for callers other than the job's owner and admins.
+/// Hides the values of exported variables, for callers other than the job's owner and admins.
 pub fn redact(spec: &mut JobSpec) {
-    let is_private = |name: &str| name.starts_with(CAPTURED_PREFIX) || name == SHELL_VARIABLES;
+    let is_private = |name: &str| {
+        name.starts_with(CAPTURED_PREFIX) || [SHELL_VARIABLES, SEALED_VARIABLES].contains(&name)
+    };
     for (_, value) in spec.env.iter_mut().filter(|(name, _)| is_private(name)) {
         REDACTED.clone_into(value);
     }
 }
 
-/// Returns the sorted names of the variables that the user set or exported with `--export ALL`. Omits DRIGS's internal variables.
+/// Returns the sorted names of the variables that the user set or exported. Omits DRIGS's internal variables.
 pub fn variable_names(spec: &JobSpec) -> Vec<&str> {
     let mut names: Vec<&str> = spec
         .env
@@ -247,6 +275,7 @@ pub fn variable_names(spec: &JobSpec) -> Vec<&str> {
         .filter(|name| *name != DEFAULT_CPUS)
         .filter(|name| ![SUBMIT_DIR, UMASK].contains(name) && !RESOLVED_AT_START.contains(name))
         .filter(|name| ![DIRECTORY_ID, NEEDS_DIRECTORY, SHELL_VARIABLES].contains(name))
+        .filter(|name| !ADDED_UNASKED.contains(name) && *name != SUBDIRECTORY)
         .collect();
     names.sort_unstable();
     names.dedup();

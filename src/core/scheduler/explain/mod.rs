@@ -150,6 +150,7 @@ pub fn explain_with(
     } else if is_waiting && job.hold.is_none() && follows_preference(state, id, job, view.now) {
         let waits_for_data = job.fallback.is_some() || !job.spec.needs_directory();
         let what = match job.spec.project().datasets.is_empty() || !waits_for_data {
+            true if job.spec.has_files() && !job.spec.needs_directory() => "project's path",
             true => "directory and Python environment",
             false => "datasets",
         };

@@ -19,6 +19,13 @@ impl State {
             DatasetChange::Delete { owner, name, version } => {
                 self.delete_datasets(&owner, &name, version)?;
             }
+            DatasetChange::RecordContents { id, contents } => {
+                let is_unknown =
+                    |it: &&DatasetRecord| it.dataset.is_some() && it.contents.is_empty();
+                if let Some(record) = self.datasets.get(&id).filter(is_unknown).cloned() {
+                    self.datasets.insert(id, DatasetRecord { contents, ..record });
+                }
+            }
         }
         Ok(Vec::new())
     }
@@ -97,7 +104,7 @@ impl State {
     fn create_dataset(
         &mut self,
         owner: UserName,
-        NewDataset { name, source, shared, key }: NewDataset,
+        NewDataset { name, source, shared, key, contents }: NewDataset,
         gc_epoch: Option<u64>,
     ) -> Result<(), Rejection> {
         if self.dataset_rows(&owner, &name).any(|(_, record)| record.key == key) {
@@ -121,7 +128,7 @@ impl State {
         let id = DatasetId { owner, name, version: last.map_or(1, |(id, _)| id.version + 1) };
         let created_at = self.now_after_removal(&id.owner);
         let dataset = Dataset { id: id.clone(), source, shared, created_at };
-        self.datasets.insert(id, DatasetRecord { key, dataset: Some(dataset) });
+        self.datasets.insert(id, DatasetRecord { key, dataset: Some(dataset), contents });
         Ok(())
     }
 
@@ -144,13 +151,16 @@ impl State {
         let rows = self.dataset_rows(owner, name).map(|(id, record)| (id.clone(), record.clone()));
         let rows: Vec<_> = rows.collect();
         let last = rows.last().map(|(id, _)| id.version);
-        for (id, DatasetRecord { key, dataset }) in rows.into_iter().filter(|it| is_selected(&it.0))
+        for (id, DatasetRecord { key, dataset, .. }) in
+            rows.into_iter().filter(|it| is_selected(&it.0))
         {
             if let Some(tree) = dataset.and_then(|it| it.tree()) {
                 self.blob_index.count_tree(owner, tree, false);
             }
             match Some(id.version) == last {
-                true => self.datasets.insert(id, DatasetRecord { key, dataset: None }),
+                true => self
+                    .datasets
+                    .insert(id, DatasetRecord { key, dataset: None, contents: String::new() }),
                 false => self.datasets.delete(&id),
             }
         }

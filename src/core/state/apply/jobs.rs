@@ -6,13 +6,16 @@ use std::{
     sync::Arc,
 };
 
-use crate::level::EXISTING_LABS;
 use crate::level::NAMED_DEPENDENCIES;
+use crate::level::{EXISTING_LABS, SHELL_LEVEL};
 use crate::level::{
     FIRST_LEVEL, PER_USER_KEYS, PRIVACY_LEVEL, PROTECTION_LEVEL, REQUEUE_DEPENDENCIES,
     REQUEUE_FILES, RETENTION_LEVEL, RULES, SHARED_CLUSTER_LEVEL, WORKER_TIMES,
 };
-use crate::model::submit_context::{DEFAULT_CPUS, NEEDS_DIRECTORY};
+use crate::model::exports::Sealed;
+use crate::model::submit_context::{
+    ADDED_UNASKED, DEFAULT_CPUS, NEEDS_DIRECTORY, SEALED_VARIABLES,
+};
 use crate::model::{
     Attempt, AttemptId, Collect as _, DEFAULT_FAILOVER, DependencyKind, EndReason, Ending,
     FirstFailure, GpuFaults, Hold, IdempotencyKey, IndexSet, Job, JobId, JobSpec, Millis,
@@ -25,6 +28,8 @@ use crate::state::{
 /// First [feature level](crate::level) that refuses to requeue a task while it is being cancelled. Earlier levels silently ignore
 /// the request.
 const NO_REQUEUE_OF_CANCELLED: u32 = 3;
+/// Number of the newest jobs with which a job can share its variables.
+const MAX_COMPARED_JOBS: usize = 256;
 
 impl State {
     pub(super) fn submit_job(&mut self, submission: SubmitJob, gc_epoch: Option<u64>) -> Outcome {
@@ -38,6 +43,13 @@ impl State {
         if self.counters.feature_level >= EXISTING_LABS {
             origin = spec.take_origin();
             origin.extend(spec.env.remove_entry(DEFAULT_CPUS));
+        }
+        if self.counters.feature_level >= SHELL_LEVEL {
+            if let Some(shared) = Sealed::of(&spec).and_then(|it| self.shared_variables(it, &user))
+            {
+                spec.env.insert(SEALED_VARIABLES.to_owned(), shared);
+            }
+            origin.extend(ADDED_UNASKED.iter().filter_map(|it| spec.env.remove_entry(*it)));
         }
         let whole = Digest::of(&(&spec, &user));
         let (own_key, digest) = match self.counters.feature_level >= PER_USER_KEYS {
@@ -101,6 +113,17 @@ impl State {
         }
         self.finish_if_done(id, &mut events);
         Ok(events)
+    }
+
+    /// Returns a reference to the ciphertext of `sealed`, if a recent job of `user` has the same variables.
+    pub fn shared_variables(&self, sealed: Sealed<'_>, user: &UserName) -> Option<String> {
+        let mut recent =
+            self.jobs.iter().rev().take(MAX_COMPARED_JOBS).filter(|it| it.1.user == *user);
+        let holder = recent.find_map(|(id, job)| {
+            let other = Sealed::of(&job.spec).filter(|it| it.digest == sealed.digest)?;
+            Some(other.holder().unwrap_or(*id))
+        })?;
+        Some(Sealed { body: &format!("@{holder}"), ..sealed }.to_text())
     }
 
     /// Applies a command at most once per idempotency key. A repeat does nothing; a different command with the same key is

@@ -3,7 +3,7 @@
 use super::vram::Demand;
 use crate::level::{
     BLAME_LEVEL, ENDING_FIELDS, EXACT_RESULTS_LEVEL, EXISTING_LABS, FAILURE_RESET, GANGS,
-    OOM_CAUSES, RULES, WORKER_TIMES,
+    OOM_CAUSES, RULES, SHELL_LEVEL, WORKER_TIMES,
 };
 use crate::model::{
     Attempt, Collect as _, EndReason, Ending, Millis, Part, Retry, RetryCause, StopReason, Task,
@@ -33,6 +33,17 @@ pub(super) fn next_retry(
     match attempt.stop {
         Some(StopReason::User) => return None,
         Some(StopReason::Requeue) => return Some(now),
+        // The input is gone.
+        _ if level >= SHELL_LEVEL
+            && attempt
+                .parts
+                .iter()
+                .filter_map(Part::ending)
+                .chain([ending])
+                .any(|it| it.is_final) =>
+        {
+            return None;
+        }
         // The results are on the worker, so the command must not run again.
         _ if lacks_results(ending, level) => return None,
         Some(StopReason::Preempted) if ending.reason != EndReason::Success => {

@@ -760,7 +760,8 @@ fn dataset_change(words: &mut Words, state: &State) -> DatasetChange {
         "path" => DatasetSource::Path(words.parse()),
         _ => DatasetSource::Stored { tree: words.tree(), path: String::new() },
     };
-    let dataset = NewDataset { name, source, shared: words.take("shared"), key };
+    let dataset =
+        NewDataset { name, source, shared: words.take("shared"), key, contents: String::new() };
     DatasetChange::Create { owner, dataset, gc_epoch: Some(state.counters.gc_epoch) }
 }
 

@@ -129,6 +129,8 @@ pub struct Conditions {
     pub blocker: Option<String>,
     /// Why the job's directory is unavailable.
     pub missing_directory: Option<String>,
+    /// Whether the job gets an empty directory instead of the submitter's.
+    pub needs_empty_directory: bool,
     /// Whether the attempt is not known to be still assigned, or a check of its GPUs, peers or user is still running.
     pub is_undecided: bool,
     /// Why the worker's disk has no room for this job.

@@ -131,11 +131,10 @@ impl Attempts {
         let assignment = self.assignment(id)?;
         let mut conditions = conditions(assignment);
         conditions.is_undecided |= !self.is_current;
-        conditions.admit(
-            self.stage(id),
-            needs_staging(&assignment.spec) || id.is_preparation(),
-            now,
-        )
+        let is_staged = needs_staging(&assignment.spec)
+            || id.is_preparation()
+            || conditions.needs_empty_directory;
+        conditions.admit(self.stage(id), is_staged, now)
     }
 
     /// Marks the assignments as outdated, because a new session with the leader begins.

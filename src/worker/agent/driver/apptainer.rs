@@ -44,11 +44,10 @@ pub fn settings(apptainer: &Apptainer, data: &DataDir, work: &Work, has_gpus: bo
 /// Builds the launch settings of a job in `container`. The command and the variables are those inside the container.
 pub fn launch(settings: Settings, work: &Work, container: Container) -> Launch {
     let mut launch = native::launch_in_container(work);
-    launch.env.retain(|name, _| work.env.contains_key(name) || !native::is_inherited(name));
+    launch.env.retain(|name, _| native::reaches_container(work, name));
     let mut volumes = Vec::from_iter(work.volumes.clone());
     volumes.extend(work.steps.iter().flat_map(|steps| steps.volumes.clone()));
-    let files = work.working_dir.iter().filter(|_| work.files.is_some());
-    volumes.extend(files.map(|dir| (work.host_dir.as_ref().unwrap_or(dir).clone(), dir.clone())));
+    volumes.extend(work.own_volumes.clone());
     let checkpoints = launch.checkpoints.map(|it| it.within(&container.volumes));
     let instance = Instance {
         container,
@@ -61,7 +60,6 @@ pub fn launch(settings: Settings, work: &Work, container: Container) -> Launch {
     };
     Launch {
         working_dir: String::from("/"),
-        preferred_dir: None,
         checkpoints,
         apptainer: Some(Box::new(Settings { instance: Some(instance), ..settings })),
         ..launch

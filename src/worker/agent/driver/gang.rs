@@ -84,7 +84,12 @@ impl Gang {
         // Lightning starts a node's ranks itself, and reads the node's index here.
         let node = (self.start == Start::Once).then(|| ("NODE_RANK", self.node.to_string()));
         let own = [fail_fast].into_iter().chain(node).map(env_var);
-        self.interfaces().chain(own).chain(self.launcher_defaults())
+        let is_plain = self.start == Start::Once && self.nodes > 1;
+        self.interfaces().chain(own).chain(if is_plain {
+            self.rendezvous()
+        } else {
+            self.launcher_defaults()
+        })
     }
 
     /// Returns the variables that make Gloo and NCCL use the worker's address, and not that of its host name.
@@ -96,20 +101,33 @@ impl Gang {
         })
     }
 
-    /// Returns the variables of [`Start::Launcher`]. `PET_NAME` is the default of `torchrun --name`, which `accelerate launch` uses too.
+    /// Returns the variables of [`Start::Launcher`].
     pub fn launcher_defaults(&self) -> Vec<(String, String)> {
         if self.start != Start::Launcher {
             return Vec::new();
         }
+        let mut env = vec![
+            ("MASTER_ADDR", self.master.address.clone()),
+            ("MASTER_PORT", self.master.port.to_string()),
+            ("NODE_RANK", self.node.to_string()),
+            ("PET_NPROC_PER_NODE", self.ranks.to_string()),
+        ];
+        // For one process, `accelerate launch` runs the program without `torchrun`, so the command is itself the rank.
+        if self.nodes > 1 && self.world_size == self.nodes {
+            env.extend([("RANK", self.node.to_string()), ("WORLD_SIZE", self.nodes.to_string())]);
+            // With this variable, Lightning starts no ranks. Without GPUs, its program chooses their number.
+            env.extend(self.has_gpus.then(|| ("LOCAL_RANK", String::from("0"))));
+        }
+        env.into_iter().map(env_var).chain(self.rendezvous()).collect()
+    }
+
+    /// Returns the variables that connect the nodes. `PET_NAME` is the default of `torchrun --name`, which `accelerate launch` uses too.
+    fn rendezvous(&self) -> Vec<(String, String)> {
         let Master { address, port } = &self.master;
         let host = if address.contains(':') { format!("[{address}]") } else { address.clone() };
         let mut env = vec![
-            ("MASTER_ADDR", address.clone()),
-            ("MASTER_PORT", port.to_string()),
-            ("NODE_RANK", self.node.to_string()),
             ("PET_NNODES", self.nodes.to_string()),
             ("PET_NODE_RANK", self.node.to_string()),
-            ("PET_NPROC_PER_NODE", self.ranks.to_string()),
             ("PET_MASTER_ADDR", address.clone()),
             ("PET_MASTER_PORT", port.to_string()),
             // This overrides `--master-port`. Accelerate always passes one, 29500 by default, at which two jobs would meet.
@@ -119,12 +137,6 @@ impl Gang {
         ];
         // c10d otherwise tells the other nodes this host's name, which they may not know (pytorch/pytorch#150532).
         env.extend(self.own_address.map(|own| ("PET_LOCAL_ADDR", own.to_string())));
-        // For one process, `accelerate launch` runs the program without `torchrun`, so the command is itself the rank.
-        if self.nodes > 1 && self.world_size == self.nodes {
-            env.extend([("RANK", self.node.to_string()), ("WORLD_SIZE", self.nodes.to_string())]);
-            // With this variable, Lightning starts no ranks. Without GPUs, its program chooses their number.
-            env.extend(self.has_gpus.then(|| ("LOCAL_RANK", String::from("0"))));
-        }
         env.into_iter().map(env_var).collect()
     }
 
@@ -283,11 +295,12 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn only_a_job_that_asks_gets_a_launchers_variables() {
+    fn only_a_command_that_may_be_a_launcher_gets_its_variables() {
         let defaults = |gang: Gang| BTreeMap::from_iter(gang.defaults());
         for start in [Start::Ranks, Start::Torchrun, Start::Once] {
             let env = defaults(gang(start));
-            assert!(!env.keys().any(|name| name.starts_with("PET_")));
+            assert_eq!(env.keys().any(|name| name.starts_with("PET_")), start == Start::Once);
+            assert!(!env.contains_key("PET_NPROC_PER_NODE"));
             assert_eq!(env.contains_key("NODE_RANK"), start == Start::Once);
         }
         let master = Master { address: "fd00::7".to_owned(), port: 20_001 };

@@ -29,10 +29,12 @@ pub struct Work {
     pub argv: Vec<String>,
     /// The user's environment variables. Variables set by DRIGS override them.
     pub env: BTreeMap<String, String>,
-    /// The working directory. Defaults to the submit directory if it exists on this worker, otherwise to the user's home.
+    /// The working directory. Defaults to the submitter's, or in a container to the image's.
     pub working_dir: Option<String>,
-    /// Where the submitted files are on the host, if the job sees them at another path.
+    /// Where the job's own directory is on the host, if it has one.
     pub host_dir: Option<String>,
+    /// The mounts of that directory in a container, from host path to container path, outermost first.
+    pub own_volumes: Vec<(String, String)>,
     /// The UUIDs of the job's GPUs, in device order.
     pub gpus: Vec<String>,
     /// The GPU indices to put in the job's `CUDA_VISIBLE_DEVICES`. If `None`, that variable lists the GPUs' UUIDs instead.

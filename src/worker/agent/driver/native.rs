@@ -5,19 +5,21 @@ mod container;
 use std::{collections::BTreeMap, env};
 
 use self::container::is_host_only_proxy;
+pub use self::container::reaches_container;
 use super::{Work, gang::Gang, gpu_env};
 use crate::data::attempt_dir::{Held, Hooks, JobFiles, Launch};
 use crate::data::settings::checkpoints::Checkpoints;
 use crate::data::settings::command::DEFAULT_UMASK;
-pub use crate::system::env::is_inherited;
+use crate::system::env::is_inherited;
 use crate::system::env::{
     JOB_USER, LIBRARY_PATH, LOGIN_OWNER, SERVICE_PORT, SERVICE_PREFIX, env_var, is_proxy,
 };
 use crate::system::network::{self, is_certificate};
 use crate::system::{account::Account, env::NONCE};
 use drigs_core::model::{
-    Collect as _, GpuUuid, Millis, ShellVariables, TaskId,
-    submit_context::{self, RESOLVED_AT_START, SHELL_VARIABLES, SUBMIT_DIR},
+    Collect as _, GpuUuid, Millis, TaskId,
+    exports::LeftBehind,
+    submit_context::{self, RESOLVED_AT_START, SUBMIT_DIR},
 };
 
 /// By default, `torchrun` kills its ranks this long after a stop signal.
@@ -53,8 +55,9 @@ fn launch_with(
 ) -> Launch {
     let inherited = inherited.chain(work.account.iter().flat_map(Account::env));
     let env = environment(work, inherited, &nonce);
-    let home = || env.get("HOME").map_or("/", String::as_str).to_owned();
-    let submitted_from = work.env.get(SUBMIT_DIR).filter(|_| work.working_dir.is_none());
+    // Only a container has neither.
+    let working_dir =
+        work.working_dir.as_ref().or(work.env.get(SUBMIT_DIR)).map_or("/", String::as_str);
     let command = work.gang.as_ref().map_or(work.argv.clone(), |gang| gang.command(&work.argv));
     let wrapper = work.steps.iter().flat_map(|steps| steps.wrapper.clone());
     Launch {
@@ -63,8 +66,8 @@ fn launch_with(
         argv: wrapper.chain(command).collect(),
         ranks: work.gang.as_ref().map(Gang::ranks).unwrap_or_default(),
         portion: work.gang.as_ref().map(Gang::portion),
-        working_dir: work.working_dir.clone().unwrap_or_else(home),
-        preferred_dir: submitted_from.cloned(),
+        working_dir: working_dir.to_owned(),
+        preferred_dir: None,
         env,
         umask: submit_context::umask(&work.env).unwrap_or(DEFAULT_UMASK),
         time_limit: work.limits.time,
@@ -122,11 +125,17 @@ fn environment(
         let seconds = work.limits.grace.0.div_ceil(1000);
         env.extend([env_var(("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", seconds.to_string()))]);
     }
+    let extends_path = LeftBehind::of(&work.env).is_some();
     for (name, value) in captured {
         let value = match env.get(&name) {
             // The submitter's machine does not know where this worker's driver is.
             Some(workers) if name == LIBRARY_PATH && *workers != value => {
                 format!("{value}:{workers}").trim_matches(':').to_owned()
+            }
+            // Nor where its other programs are. `--export ALL` gives exactly the submitter's.
+            Some(workers) if name == "PATH" && extends_path => {
+                let own = workers.split(':').filter(|dir| !value.split(':').any(|it| it == *dir));
+                Vec::from_iter([&*value].into_iter().chain(own)).join(":")
             }
             Some(_) | None => value,
         };
@@ -138,11 +147,6 @@ fn environment(
     }
     for name in RESOLVED_AT_START.into_iter().chain([SERVICE_PORT, SERVICE_PREFIX]) {
         env.extend(work.env.get(name).map(|value| env_var((name, value.clone()))));
-    }
-    // A rerun's variable or a sweep's parameter with such a name wins.
-    if let Some(shell) = ShellVariables::of(&work.env) {
-        let is_set = |name: &str| work.env.contains_key(name) || work.variables.contains_key(name);
-        env.insert(SHELL_VARIABLES.to_owned(), shell.without(&is_set).to_json());
     }
     env.extend(identity(work, nonce));
     env.extend(work.variables.clone());
@@ -185,8 +189,8 @@ fn identity(work: &Work, nonce: &str) -> [(String, String); 7] {
     .map(env_var)
 }
 
-/// Returns the Slurm-compatible `SLURM_*` environment variables that are known only when a job starts; `spec::script::slurm` sets
-/// the rest at submission. As in Slurm, each array task has its own job id, such as `12_3`.
+/// Returns the `SLURM_*` variables that are known only when a job starts, for a script with `#SBATCH` lines that release 0.7.0 has
+/// stored without steps.
 fn slurm(work: &Work) -> Vec<(String, String)> {
     if !work.env.contains_key("SLURM_JOB_NAME") {
         return Vec::new();
@@ -243,6 +247,7 @@ pub mod testing {
             env: BTreeMap::new(),
             working_dir: None,
             host_dir: None,
+            own_volumes: Vec::new(),
             gpus: Vec::new(),
             gpu_indices: None,
             vram: None,
@@ -315,7 +320,7 @@ mod tests {
             &work(),
             &agents,
             expect![[r#"
-            in /home/ada
+            in /
             CUDA_DEVICE_ORDER=PCI_BUS_ID
             CUDA_VISIBLE_DEVICES=
             DRIGS_ALLOCATION_ID=12.3.1
@@ -408,7 +413,7 @@ mod tests {
             &work,
             &[("PATH", "/bin"), ("HOME", "/root"), ("USER", "root")],
             expect![[r#"
-                in /home/ann
+                in /
                 CUDA_DEVICE_ORDER=PCI_BUS_ID
                 CUDA_VISIBLE_DEVICES=
                 DRIGS_ALLOCATION_ID=12.3.1

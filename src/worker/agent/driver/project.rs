@@ -1,15 +1,24 @@
 //! Decides where an attempt's results file, cache, environment and datasets are on this worker.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use super::{Work, path_text};
 use crate::data::cache::{self, Kind};
 use crate::data::settings::setup::{ENV_DIR, Entry, JobDirs, LocalDataset, Setup, UserVariables};
 use crate::data::{compile_caches, datasets, results};
-use crate::system::env::{CONTAINER_HOME, TMPDIR_PREFIX, is_portable};
+use crate::system::env::{CONTAINER_HOME, TMPDIR_PREFIX, is_inherited, is_portable};
 use crate::system::{network, programs};
 use crate::{data::attempt_dir::DataDir, system::account::Account};
-use drigs_core::model::{Assignment, Collect as _, JobSpec, UserName, submit_context};
+use drigs_core::model::{
+    Assignment, BlobHash, Collect as _, JobSpec, UserName,
+    exports::{self, LeftBehind},
+    submit_context,
+};
+
+const EXTENSIONS: &str = "TORCH_EXTENSIONS_DIR";
 
 /// Returns the attempt's directories and setup, and adds their variables and mounts to `work`. `owners` has the accounts of the
 /// users whose commands fill the job's datasets. A job `in_apptainer` always has a setup, in which it gets its image. So does
@@ -43,7 +52,24 @@ pub fn plan(
     if in_container {
         mount_certificates(&chosen, work);
     }
-    let defaults = |dir: &Path| compile_caches::defaults(dir, assignment.nodes, &chosen);
+    // Ninja compares only the paths and times of sources, and all uploads of a project have one path. An environment has its own rule.
+    let upload = spec.remote().files.map(|it| it.root).or(spec
+        .files
+        .as_ref()
+        .and_then(|it| it.packed.as_ref())
+        .map(|it| BlobHash::of(it)));
+    let upload =
+        upload.filter(|_| project.environment.is_none() && !chosen.contains_key(EXTENSIONS));
+    let defaults = |dir: &Path| {
+        let mut variables = compile_caches::defaults(dir, assignment.nodes, &chosen);
+        variables.extend(upload.map(|it| {
+            (
+                EXTENSIONS.to_owned(),
+                path_text(&dir.join(format!("extensions-{:.16}", it.to_string()))),
+            )
+        }));
+        variables
+    };
     let mut targets = spec.container.iter().flat_map(|it| it.volumes.values());
     let has_own_home = work.env.contains_key("HOME")
         || targets.any(|it| Path::new(it.split(':').next().unwrap_or_default()) == CONTAINER_HOME);
@@ -87,7 +113,10 @@ pub fn plan(
         programs: programs::all().map(|(it, path)| (it.to_owned(), path)).into_map(),
         command: project.setup.clone(),
         git: project.git.clone().filter(|it| {
-            it.history.is_some() && project.environment.is_some() && spec.working_dir.is_none()
+            it.history.is_some()
+                && project.environment.is_some()
+                && spec.working_dir.is_none()
+                && spec.subdirectory().is_none()
         }),
     });
     let volumes = spec.container.iter().flat_map(|it| it.volumes.keys().cloned()).collect();
@@ -106,9 +135,21 @@ pub fn plan(
 
 fn user_variables(spec: &JobSpec) -> UserVariables {
     let named = submit_context::explicit(&spec.env).map(|it| it.0);
+    // With `--export ALL`, builds get all variables.
+    let has_all = LeftBehind::of(&spec.env).is_none();
+    let is_for_builds = |name: &String| has_all || exports::is_listed(exports::FOR_BUILDS, name);
+    let is_replaced = |name: &String| {
+        spec.env.contains_key(name)
+            || spec.remote().secrets.contains(name)
+            || spec.sweep.iter().any(|it| it.0.contains_key(name))
+    };
+    let captured = submit_context::captured(&spec.env).map(|it| it.0).filter(|it| !is_replaced(it));
+    let (exported, hidden): (BTreeSet<_>, BTreeSet<_>) = captured.partition(is_for_builds);
+    let workers = |name: &String| std::env::var(name).ok().filter(|_| is_inherited(name));
     UserVariables {
+        hidden: hidden.iter().map(|it| (it.clone(), workers(it))).into_map(),
         named: named.filter(|it| it != submit_context::SUBMIT_DIR).into_set(),
-        exported: submit_context::captured(&spec.env).map(|it| it.0).into_set(),
+        exported,
         secrets: spec.remote().secrets.iter().cloned().into_set(),
         sweep: spec.sweep.iter().flat_map(|it| it.0.keys().cloned()).into_set(),
     }

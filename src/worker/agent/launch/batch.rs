@@ -222,9 +222,13 @@ pub fn stdio_files(
         ..files.clone()
     };
     let dirs = match spec.container.as_ref().filter(|_| spec.uses_container()) {
-        None => launch.preferred_dir.iter().chain([&launch.working_dir]).cloned().collect(),
+        None => vec![launch.working_dir.clone()],
         Some(container) => {
-            let inside = work.host_dir.clone().or(work.working_dir.clone());
+            let own = work
+                .host_dir
+                .as_ref()
+                .map(|top| spec.subdirectory().map_or(top.clone(), |it| format!("{top}/{it}")));
+            let inside = own.or(work.working_dir.clone());
             let mounted = inside.as_ref().and_then(|it| host_path(it.as_ref(), &container.volumes));
             let home = work.account.as_ref().map(|it| it.home.clone());
             let home = home.or_else(|| env::var("HOME").ok());

@@ -18,10 +18,10 @@ use super::gpu::{Gpus, guard::Mode};
 use super::health::Health;
 use super::staging::{Staged, logs_of};
 use crate::data::attempt_dir::{DataDir, Launch, outcome_now};
-use crate::data::datasets;
 use crate::data::settings::apptainer::Apptainer;
 use crate::data::settings::checkpoints::{self, Checkpoints};
 use crate::data::settings::setup;
+use crate::data::{datasets, project_dir, relay::Relayed};
 use crate::system::account::{Account, Accounts, Refusal, RunAs};
 use crate::system::cgroup::reserved_memory;
 use crate::system::env::{INTERACTIVE, SERVICE_PORT, SERVICE_PREFIX};
@@ -29,7 +29,7 @@ use crate::system::{self, machine, nccl};
 use drigs_client::{api::services::path_prefix, spec::container_home};
 use drigs_core::model::{
     Assignment, Backend, Bytes, Capabilities, CudaVersion, DatasetSource, EndReason, Ending, Files,
-    LostAfter, Millis, UserName,
+    LostAfter, Millis, UserName, submit_context,
 };
 
 pub struct LaunchBuilder {
@@ -129,7 +129,9 @@ impl LaunchBuilder {
         let apptainer = self.apptainer.as_ref().map(|_| Capabilities::APPTAINER);
         let is_open = !self.config.single_user && !port_guard::is_possible(&self.config.run_as);
         let ports = if is_open { Capabilities::OPEN_PORTS } else { Capabilities::NONE };
-        system::programs::capabilities() | apptainer.unwrap_or_default() | ports
+        let paths =
+            if *project_dir::CAN_MOUNT { Capabilities::PROJECT_PATHS } else { Capabilities::NONE };
+        system::programs::capabilities() | apptainer.unwrap_or_default() | ports | paths
     }
 
     /// Builds the command, environment and limits with which an assigned attempt starts. If the attempt cannot start here, returns
@@ -158,7 +160,7 @@ impl LaunchBuilder {
         }
         let mut work = self.work(assignment);
         match staged {
-            Some(staged) => self.use_staged(&mut work, staged),
+            Some(staged) => self.use_staged(&mut work, staged, spec.subdirectory()),
             None => work.account = self.account(assignment, health).await?,
         }
         work.account
@@ -291,7 +293,13 @@ impl LaunchBuilder {
         if self.protection == Some(true) {
             launch.scratch = self.scratch.plan(&self.cluster, spec, &launch);
         }
-        launch.scratch.working_dir = work.host_dir.clone().filter(|_| container.is_none());
+        launch.scratch.working_dir =
+            work.host_dir.clone().filter(|it| container.is_none() && *it != launch.working_dir);
+        launch.scratch.project = staged.and_then(|it| it.directories.project.clone());
+        launch.scratch.subdirectory = spec.subdirectory().map(str::to_owned);
+        launch.scratch.exported = submit_context::captured(&spec.env).map(|it| it.0).collect();
+        let [stdin, stdout, stderr] = ["stdin", "stdout", "stderr"].map(|it| spec.relays(it));
+        launch.scratch.relayed = Relayed { stdin: stdin && assignment.node == 0, stdout, stderr };
         if !attempt.is_preparation() {
             launch.hooks = self.config.hooks.clone();
         }
@@ -336,12 +344,23 @@ impl LaunchBuilder {
     }
 
     /// Updates a job's start settings to use the local directories into which its input data was downloaded.
-    fn use_staged(&self, work: &mut Work, Staged { plan, directories, .. }: &Staged) {
+    fn use_staged(
+        &self,
+        work: &mut Work,
+        Staged { plan, directories, .. }: &Staged,
+        subdirectory: Option<&str>,
+    ) {
         work.account.clone_from(&plan.account);
         if directories.is_private {
             let host = driver::path_text(&self.dir.attempt(work.attempt).files());
-            work.host_dir = directories.earlier_path.as_ref().map(|_| host.clone());
-            work.working_dir = directories.earlier_path.clone().or(Some(host));
+            let top = plan.seen_dir().cloned().unwrap_or_default();
+            work.working_dir =
+                Some(driver::path_text(&subdirectory.map_or(top.clone(), |it| top.join(it))));
+            work.own_volumes = directories
+                .project
+                .as_ref()
+                .map_or(vec![(host.clone(), host.clone())], |it| it.volumes(host.as_ref()));
+            work.host_dir = Some(host);
             // The files are already downloaded. An entry without an archive tells the Docker driver to mount their directory.
             work.files = Some(Files { packed: None, ..Files::new(bytes::Bytes::new()) });
         }
@@ -373,6 +392,7 @@ impl LaunchBuilder {
             env,
             working_dir: spec.working_dir.clone(),
             host_dir: None,
+            own_volumes: Vec::new(),
             files: None,
             gpus: slice.gpus.iter().map(|grant| grant.gpu.to_string()).collect(),
             gpu_indices: None,

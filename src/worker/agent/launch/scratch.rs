@@ -48,8 +48,7 @@ impl ScratchPlanner {
             || captured.is_some_and(|(_, it)| !it.contains(&format!("/{TMPDIR_PREFIX}")));
         let hash = blake3::hash(format!("{cluster} {}", launch.attempt).as_bytes()).to_hex();
         let root = self.root.as_ref().filter(|_| !has_own && !launch.is_contained());
-        let mut dirs =
-            launch.preferred_dir.iter().chain([&launch.working_dir]).chain(launch.env.get(TMPDIR));
+        let mut dirs = [&launch.working_dir].into_iter().chain(launch.env.get(TMPDIR));
         let needs_host = dirs.any(|it| Path::new(it).starts_with(SHM));
         Scratch {
             tmp: root.map(|it| it.join(format!("{TMPDIR_PREFIX}{:.10}", hash.as_str()))),
@@ -59,7 +58,7 @@ impl ScratchPlanner {
             shared_memory: self.can_mount && launch.container.is_none() && !needs_host,
             // A job in Docker has no account here, and has its own processes anyway.
             private_proc: self.can_hide_processes && launch.account.is_some(),
-            working_dir: None,
+            ..Scratch::default()
         }
     }
 }

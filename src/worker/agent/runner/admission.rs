@@ -71,7 +71,16 @@ impl Admission {
             || directory != Ok(true)
             || removal == Ok(false);
         let (missing_directory, refusal) = (directory.err(), removal.err());
-        Conditions { blocker, missing_directory, is_undecided, low_disk, missing_room, refusal }
+        let needs_empty_directory = self.directories.is_missing(assignment);
+        Conditions {
+            blocker,
+            missing_directory,
+            needs_empty_directory,
+            is_undecided,
+            low_disk,
+            missing_room,
+            refusal,
+        }
     }
 
     /// Call it after asking for the conditions of all waiting attempts. See [`Directories::forget_refusals`].
@@ -97,9 +106,9 @@ impl Admission {
         self.peers.clear(task);
     }
 
-    /// Returns the warning for an attempt that was just admitted.
-    pub fn warning(&self, assignment: &Assignment) -> Option<String> {
-        self.directories.warning(assignment)
+    /// See [`Directories::localize`].
+    pub fn localize(&self, assignment: &Assignment) -> Assignment {
+        self.directories.localize(assignment)
     }
 
     pub fn problem(&self) -> Option<Problem> {
@@ -109,5 +118,6 @@ impl Admission {
     /// Forgets the checks of attempts that are no longer assigned.
     pub fn prune(&mut self, attempts: &Attempts) {
         self.peers.prune(|it| attempts.assignment(it).is_some());
+        self.directories.prune(&|it| attempts.assignment(it).is_some());
     }
 }

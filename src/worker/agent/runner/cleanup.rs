@@ -152,6 +152,7 @@ pub async fn archive(
         for attempt in attempts {
             let path = dir.finished().join(attempt.to_string());
             remove_tmp(&path);
+            let _ = attempt_dir::AttemptDir::at(path.clone()).forget_exports();
             // What remains is deleted with the attempt's output.
             let _ = [setup::ENV_DIR, setup::CHANGES_DIR, staging::CAPTURED_ARTIFACTS]
                 .map(|it| remove_tree(&path.join(it)));

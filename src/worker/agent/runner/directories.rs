@@ -4,16 +4,22 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io::ErrorKind,
     path::Path,
+    sync::Arc,
     time::Duration,
 };
 
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep};
 
-use crate::agent::{config::Config, staging::path_check::look_up};
+use crate::agent::{
+    config::Config,
+    staging::path_check::{look_up, missing_code, paths_of},
+};
 use crate::system::{account::Accounts, sys::error_text};
 use drigs_client::spec::directory_identity;
-use drigs_core::model::{Assignment, DirectoryId, DirectoryMatch, Ending, JobId, UserName};
+use drigs_core::model::{
+    Assignment, AttemptId, DirectoryId, DirectoryMatch, Ending, JobId, JobSpec, UserName,
+};
 
 /// How long a verdict lets further tasks of the job start. After half of that time, the next check begins.
 const MAX_AGE: Duration = Duration::from_secs(2);
@@ -27,14 +33,16 @@ type Key = (JobId, bool);
 pub struct Directories {
     verdicts: BTreeMap<Key, (Instant, Verdict)>,
     checking: BTreeSet<Key>,
+    /// The admitted attempts that get an empty directory.
+    missing: BTreeSet<AttemptId>,
     checks: FuturesUnordered<BoxFuture<'static, (Key, Verdict)>>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Start,
-    /// The job runs in another directory at the same path. Holds the warning.
-    Copy(String),
+    /// The job gets an empty directory.
+    Missing,
     /// The job must wait. Holds the reason.
     Unavailable(String),
 }
@@ -46,10 +54,13 @@ impl Directories {
     /// The directory is unavailable.
     pub fn admit(&mut self, config: &Config, assignment: &Assignment) -> Result<bool, String> {
         let key = key(assignment);
+        if self.missing.contains(&assignment.attempt) {
+            return Ok(true);
+        }
         let known = self.verdicts.get(&key).filter(|(at, _)| at.elapsed() < MAX_AGE);
         if known.is_none_or(|(at, _)| at.elapsed() >= MAX_AGE / 2) && !self.checking.contains(&key)
         {
-            let Some(id) = DirectoryId::of(&assignment.spec).filter(|it| !it.allows_copies) else {
+            let Some(id) = expected(&assignment.spec) else {
                 return Ok(true);
             };
             let accounts = Accounts::new(config.name.clone(), config.run_as.clone());
@@ -61,7 +72,11 @@ impl Directories {
             Some((_, Verdict::Unavailable(why))) => {
                 Err(format!("{} on {}: {why}", Ending::LACKS_DIRECTORY, config.name))
             }
-            Some((_, Verdict::Start | Verdict::Copy(_))) => Ok(true),
+            Some((_, Verdict::Start)) => Ok(true),
+            Some((_, Verdict::Missing)) => {
+                self.missing.insert(assignment.attempt);
+                Ok(true)
+            }
             None => Ok(false),
         }
     }
@@ -80,13 +95,34 @@ impl Directories {
         self.verdicts.retain(|_, (_, it)| !matches!(it, Verdict::Unavailable(_)));
     }
 
-    /// Returns the warning for an attempt that was just admitted.
-    pub fn warning(&self, assignment: &Assignment) -> Option<String> {
-        match &self.verdicts.get(&key(assignment))?.1 {
-            Verdict::Copy(warning) => Some(warning.clone()),
-            Verdict::Start | Verdict::Unavailable(_) => None,
-        }
+    /// Whether an admitted attempt gets an empty directory instead of the submitter's.
+    pub fn is_missing(&self, assignment: &Assignment) -> bool {
+        assignment.spec.misses_directory() || self.missing.contains(&assignment.attempt)
     }
+
+    /// Returns an admitted assignment as this worker runs it.
+    pub fn localize(&self, assignment: &Assignment) -> Assignment {
+        let mut assignment = assignment.clone();
+        if self.is_missing(&assignment) {
+            Arc::make_mut(&mut assignment.spec).leave_directory();
+        }
+        assignment
+    }
+
+    pub fn prune(&mut self, is_assigned: &dyn Fn(AttemptId) -> bool) {
+        self.missing.retain(|it| is_assigned(*it));
+    }
+}
+
+/// Returns what the job needs here, unless it brings or names its directory and has no Python environment. Without a recorded identity,
+/// any directory at the submitter's path suits.
+fn expected(spec: &JobSpec) -> Option<DirectoryId> {
+    let recorded = DirectoryId::of(spec);
+    if recorded.as_ref().is_some_and(|it| it.is_environment) {
+        return recorded;
+    }
+    let path = spec.host_directory().filter(|_| spec.working_dir.is_none())?.clone();
+    recorded.or(Some(DirectoryId { path, allows_copies: true, ..DirectoryId::default() }))
 }
 
 fn key(assignment: &Assignment) -> Key {
@@ -103,7 +139,7 @@ async fn check(
     let Ok(account) = accounts.of(user.as_ref()).await else { return Verdict::Start };
     let once = async || {
         let (path, id) = (id.path.clone(), id.clone());
-        let verdict = look_up(account.as_ref(), path.clone(), move || judge(&id, is_needed)).await;
+        let verdict = look_up(account.as_ref(), paths_of(&id), move || judge(&id, is_needed)).await;
         verdict.unwrap_or_else(|| Verdict::Unavailable(format!("`{path}` does not answer")))
     };
     match once().await {
@@ -113,29 +149,35 @@ async fn check(
     once().await
 }
 
-/// Blocks. A job whose directory was deleted or closed to it starts, and gets the warning about that.
+/// Blocks. A job whose directory was deleted or closed to it starts, and fails when it enters that.
 fn judge(id: &DirectoryId, is_needed: bool) -> Verdict {
-    let DirectoryId { path, host, .. } = id;
+    let path = &id.path;
     let error = match directory_identity::read(path) {
-        Ok(found) if is_needed && id.is_still(&found) => return Verdict::Start,
+        Ok(found) if id.allows_copies || (is_needed && id.is_still(&found)) => {
+            return Verdict::Start;
+        }
         Ok(_) if is_needed => {
             return Verdict::Unavailable(format!(
                 "`{path}` is another directory now; check its mount"
             ));
         }
-        Ok(found) if id.compare(&found) != DirectoryMatch::Copy => return Verdict::Start,
-        Ok(_) => {
-            return Verdict::Copy(format!(
-                "the job runs in this worker's own `{path}`, which can differ from the directory that it was submitted from on {host}"
-            ));
+        Ok(found) if id.compare(&found) != DirectoryMatch::Copy => {
+            let lacking = missing_code(id)
+                .first()
+                .map(|it| format!("it lacks your own `{it}`, from which Python imports"));
+            return lacking.map_or(Verdict::Start, Verdict::Unavailable);
         }
-        Err(error) => error,
+        Err(error) if is_needed => error,
+        Ok(_) | Err(_) if id.is_environment => {
+            return Verdict::Unavailable(format!("it lacks your own Python environment `{path}`"));
+        }
+        Ok(_) | Err(_) => return Verdict::Missing,
     };
     let read = |it: &Path| directory_identity::read(it.to_str()?).ok();
     let is_mounted =
         || Path::new(path).ancestors().find_map(read).is_some_and(|it| id.shares_file_system(&it));
     let is_gone = [ErrorKind::NotFound, ErrorKind::NotADirectory, ErrorKind::PermissionDenied];
-    match !is_needed || (is_gone.contains(&error.kind()) && is_mounted()) {
+    match is_gone.contains(&error.kind()) && is_mounted() {
         true => Verdict::Start,
         false => Verdict::Unavailable(format!(
             "cannot enter `{path}` ({}); check its mount",
@@ -166,9 +208,13 @@ mod tests {
         let waits = |id| matches!(judge(id, true), Verdict::Unavailable(_));
         assert_eq!([waits(&own), waits(&mounted)], [false, true]);
         assert_eq!(judge(&own, false), Verdict::Start);
-        assert!(matches!(judge(&mounted, false), Verdict::Copy(_)));
+        assert_eq!(judge(&mounted, false), Verdict::Missing);
+        let environment = DirectoryId { is_environment: true, ..mounted.clone() };
+        for lacking in [environment, DirectoryId { code: vec![mounted.clone()], ..own.clone() }] {
+            assert!(matches!(judge(&lacking, false), Verdict::Unavailable(_)));
+        }
         fs::remove_dir(&path).unwrap();
         assert_eq!([waits(&own), waits(&mounted)], [false, true]);
-        assert_eq!(judge(&mounted, false), Verdict::Start);
+        assert_eq!(judge(&mounted, false), Verdict::Missing);
     }
 }

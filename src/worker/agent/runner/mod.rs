@@ -60,7 +60,8 @@ use drigs_client::{
     spawn_blocking,
 };
 use drigs_core::model::{
-    Assignment, AttemptId, EndReason, Ending, Epoch, HostPaths, IndexSet, Millis, StopReason,
+    Assignment, AttemptId, EndReason, Ending, Epoch, IndexSet, Millis, StopReason,
+    submit_context::SUBMIT_DIR,
 };
 
 pub struct Runner {
@@ -642,7 +643,9 @@ impl Runner {
     }
 
     async fn download(&mut self, attempt: AttemptId) -> Result<(), Ending> {
-        let assignment = self.attempts.assignment(attempt).expect("it was just admitted").clone();
+        let assignment = self
+            .admission
+            .localize(self.attempts.assignment(attempt).expect("it was just admitted"));
         let account = self.starter.account(&assignment, &mut self.pressure).await?;
         self.transfers.download(assignment, account);
         Ok(())
@@ -653,7 +656,9 @@ impl Runner {
         &mut self,
         attempt: AttemptId,
     ) -> Result<(Launch, Option<SecretEnv>), Ending> {
-        let assignment = self.attempts.assignment(attempt).expect("it was just admitted");
+        let assignment = &self
+            .admission
+            .localize(self.attempts.assignment(attempt).expect("it was just admitted"));
         let staged = self.transfers.take_download(attempt);
         let launch = self
             .starter
@@ -661,20 +666,14 @@ impl Runner {
             .await?;
         let (mut has_results, mut locks, mut job_secrets) = (false, Vec::new(), None);
         if let Some(staged) = staged {
-            let replaced = HostPaths::of(&assignment.spec).directory;
-            let Staged { plan, secrets, draft, directories, dataset_locks, .. } = *staged;
+            let Staged { plan, secrets, draft, dataset_locks, path_lock: _path_lock, .. } = *staged;
             (has_results, locks, job_secrets) = (plan.has_results(), dataset_locks, secrets);
             let created = self.starter.create_dir(attempt, launch.clone(), draft).await;
             created.map_err(|failure| self.start_failure(attempt, failure))?;
-            if let Some(directory) = replaced.filter(|_| directories.is_private) {
-                let text = format!(
-                    "this worker cannot enter `{directory}`, where the job was submitted, so it runs in a new, empty directory: use `--files .` to upload a copy"
-                );
-                self.attempts.add_warning(attempt, &text);
-            }
         }
-        let warning = self.attempts.assignment(attempt).and_then(|it| self.admission.warning(it));
-        warning.iter().for_each(|text| self.attempts.add_warning(attempt, text));
+        if assignment.spec.misses_directory() && assignment.spec.env.contains_key(SUBMIT_DIR) {
+            self.attempts.add_warning(attempt, &assignment.spec.missing_directory_notice());
+        }
         self.attempts.set_launch(&launch);
         self.telemetry.metrics.insert(&launch);
         self.attempts.assignment(attempt).inspect(|it| self.telemetry.metrics.check_launchers(it));

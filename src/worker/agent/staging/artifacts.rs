@@ -17,7 +17,8 @@ const MAX_DANGLING: usize = 20;
 /// Adds the artifacts of `plan` to `sink`. Gives the calling thread the rights of the job's user.
 pub fn read(plan: Plan, sink: &mut dyn Sink) -> blob::Result<Walked> {
     user::switch_thread(plan.account.as_ref())?;
-    let dir = user::WorkingDir::open(&plan.working_dir.unwrap_or_default(), plan.alias)?;
+    let dir =
+        user::WorkingDir::open(&plan.working_dir.clone().unwrap_or_default(), plan.aliases())?;
     read_in(&dir, &plan.artifacts, sink)
 }
 

@@ -3,12 +3,7 @@
 //! The attempt's directory is built in `staging/`, and moves to `attempts/` when the job starts. So an interrupted download
 //! leaves no attempt behind, and a restarted agent simply begins it again.
 
-use std::{
-    fs::File,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{fs::File, path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use futures::TryStreamExt as _;
@@ -22,11 +17,11 @@ use super::{
     failure::{Failure, classify, lacks_room},
     fills::Fills,
     output::origin,
-    plan::{Directories, Plan, moves_data, needs_secrets},
+    plan::{Directories, Plan, needs_secrets},
+    project_path,
     restore::{continuation::Continuation, inputs, snapshot, source, upload},
     snapshots::location::{Setup, TaskDir},
     space::Shortfall,
-    user,
 };
 use crate::data::attempt_dir::{
     DataDir, FILES,
@@ -44,11 +39,10 @@ use drigs_client::{
 };
 use drigs_core::model::{
     Assignment, AttemptId, Bytes, DatasetSource, Downloads, InputTree, JobSpec, UserName,
-    submit_context::SUBMIT_DIR,
 };
 
-/// Maximum wait for a directory that may be on a hung network file system.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum wait for the removal of a partial download.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The result of downloading everything that an attempt needs before it can start.
 pub struct Staged {
@@ -64,6 +58,8 @@ pub struct Staged {
     pub source: Option<String>,
     pub draft: Arc<Draft>,
     _task_dir: Option<TaskDir>,
+    /// Keeps the link at the project's path from other attempts.
+    pub path_lock: Option<File>,
     /// Keeps the datasets from being evicted before the shim holds them.
     pub dataset_locks: Vec<File>,
     /// The result of [`given::record`].
@@ -131,7 +127,7 @@ impl Download {
             return (result, None);
         }
         if let Some(removal) = removal {
-            let _ = tokio::time::timeout(PROBE_TIMEOUT, removal).await;
+            let _ = tokio::time::timeout(REMOVAL_TIMEOUT, removal).await;
         }
         (result, shortfall.bytes())
     }
@@ -151,19 +147,14 @@ impl Download {
         let Assignment { attempt, spec, .. } = &self.assignment;
         let (remote, account) = (spec.remote(), self.account.as_ref());
         let target = self.dir.attempt(*attempt);
-        let may_run_there = moves_data(spec)
-            && !spec.has_files()
-            && !spec.uses_container()
-            && spec.working_dir.is_none();
-        let submit_dir = spec.env.get(SUBMIT_DIR).filter(|_| may_run_there).map(PathBuf::from);
-        // The final `.` makes the lookup require the permission to enter.
-        let can_enter = move || Ok(submit_dir.is_some_and(|dir| dir.join(".").is_dir()));
-        let probed = tokio::time::timeout(PROBE_TIMEOUT, user::run(account, can_enter)).await;
-        let has_submit_dir =
-            probed.context("timed out accessing the directory from which the job was submitted; check its file system on this worker")??;
         let (mut plan, mut directories) =
-            Plan::new(&self.assignment, account.cloned(), &target, has_submit_dir)
-                .map_err(anyhow::Error::msg)?;
+            Plan::new(&self.assignment, account.cloned(), &target).map_err(anyhow::Error::msg)?;
+        let mut path_lock = None;
+        if directories.is_private && !attempt.is_preparation() {
+            let project;
+            (project, path_lock) = Box::pin(project_path::choose(spec, account, &target)).await;
+            project.into_iter().for_each(|it| plan.show_as(it, &mut directories));
+        }
         let (stored, store) = (self.list_downloads().await?, self.store(owner));
         if spec.has_files() && !attempt.is_preparation() {
             plan.cluster = Some(self.client.cluster_id().await.map_err(blob::Error::from)?);
@@ -195,8 +186,7 @@ impl Download {
                         .await
                         .context("cannot resume")?;
             }
-            let kept = continuation.keep_path(&mut plan, &mut directories, spec.uses_container());
-            checkpoint_notices.extend(Box::pin(kept).await);
+            checkpoint_notices.extend(continuation.path_notice(&plan));
         }
         if stored.has_earlier_output
             && layers.is_empty()
@@ -252,15 +242,7 @@ impl Download {
         let continuation = Arc::new(continuation);
         if earlier.as_ref().is_none_or(|it| it.needs_upload) {
             let cache = owner.map(|it| (&self.cache, it));
-            Box::pin(upload::fetch(
-                spec,
-                &draft,
-                &store,
-                cache,
-                &continuation,
-                (&plan, &directories),
-            ))
-            .await?;
+            Box::pin(upload::fetch(spec, &draft, &store, cache, &continuation, &plan)).await?;
             for nodes in inputs::by_task(&stored.inputs) {
                 inputs::fetch(nodes, &plan, &draft, &store).await?;
             }
@@ -345,6 +327,7 @@ impl Download {
             source,
             draft,
             _task_dir: task_dir,
+            path_lock,
             dataset_locks,
             given_at,
         })

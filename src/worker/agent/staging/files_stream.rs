@@ -31,7 +31,7 @@ enum Place {
     /// A directory that the worker created for the attempt. The worker opens it, because the job's user cannot enter `finished/`.
     Private(WorkingDir),
     /// A directory that the job's user chose, and must open. The job ran in `preferred` if it could enter that.
-    Chosen { preferred: Option<PathBuf>, path: PathBuf, alias: Option<PathBuf> },
+    Chosen { preferred: Option<PathBuf>, path: PathBuf, alias: Vec<PathBuf> },
 }
 
 impl Location {
@@ -93,10 +93,9 @@ impl Location {
         let gang = plan.clone().filter(|it| it.is_coordinated && it.has_results());
         let gang = gang.map(|it| LiveCopy::read(&dir, it).map(Box::new)).transpose();
         let gang = gang.map_err(io_error("read", dir.path()))?;
-        let (account, preferred, path, alias) = match plan {
-            Some(Plan { account, working_dir: Some(path), alias, .. }) => {
-                (account, None, path, alias)
-            }
+        let alias = plan.as_ref().map(Plan::aliases).unwrap_or_default();
+        let (account, preferred, path) = match plan {
+            Some(Plan { account, working_dir: Some(path), .. }) => (account, None, path),
             Some(_) | None if launch.is_contained() => {
                 return Err(blob::Error::NotFound(String::from(
                     "the job's working directory exists only inside its container; use `drigs exec JOB -- tar c PATH` while it runs, or submit with --artifacts",
@@ -104,7 +103,7 @@ impl Location {
             }
             Some(_) | None => {
                 let preferred = launch.preferred_dir.map(PathBuf::from);
-                (launch.account, preferred, PathBuf::from(launch.working_dir), None)
+                (launch.account, preferred, PathBuf::from(launch.working_dir))
             }
         };
         if path != data_dir.attempt(id).files() {

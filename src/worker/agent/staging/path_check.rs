@@ -1,15 +1,13 @@
 //! Looks at a job's paths with the rights of the job's user, and answers the leader's [`PathQuery`].
 
-use std::{
-    collections::BTreeSet,
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::path::Path;
 
-use parking_lot::Mutex;
 use tokio::{sync::mpsc, time::timeout};
 
-use super::user;
+use super::{
+    mount_lookups::{self, TIMEOUT},
+    user,
+};
 use crate::agent::config::Config;
 use crate::data::{attempt_dir::DataDir, settings::setup::Entry};
 use crate::shim::activate::check_usable;
@@ -21,13 +19,6 @@ use drigs_client::{
     spec::directory_identity,
 };
 use drigs_core::model::{DirectoryId, DirectoryMatch, HostPaths, MissingPaths};
-
-/// The running lookups: each one's paths, start and a random number.
-static RUNNING: Mutex<BTreeSet<(String, Instant, u64)>> = Mutex::new(BTreeSet::new());
-/// Limits the threads that hung file systems can block.
-const MAX_RUNNING: usize = 1024;
-/// Time after which a lookup counts as hung. Further ones of the same paths then fail at once, until it returns.
-const TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Checks the paths in the background, and sends the answer to `leader`.
 pub fn answer(config: &Config, query: PathQuery, leader: mpsc::Sender<WorkerMessage>) {
@@ -47,9 +38,16 @@ pub fn answer(config: &Config, query: PathQuery, leader: mpsc::Sender<WorkerMess
             let names = paths.cached_datasets.clone();
             let cached_datasets =
                 spawn_blocking(move || count_uncached(&data, &names)).await.unwrap_or(0);
-            let key = format!("{paths:?} {:?}", expected.as_ref().map(|it| &it.path));
-            let work = move || (missing(&paths), expected.as_ref().map(compare));
-            if let Some((missing, directory)) = look_up(account.as_ref(), key, work).await {
+            let named =
+                paths.directory.iter().chain(&paths.environments).chain(&paths.dataset_paths);
+            let read = named.cloned().chain(expected.iter().flat_map(paths_of)).collect();
+            let work = move || {
+                let mut missing = missing(&paths);
+                missing.environments +=
+                    expected.as_ref().map_or(0, |it| missing_code(it).len() as u32);
+                (missing, expected.as_ref().map(compare))
+            };
+            if let Some((missing, directory)) = look_up(account.as_ref(), read, work).await {
                 let missing = Some(MissingPaths { cached_datasets, ..missing });
                 report = PathReport { missing, directory, ..report };
             }
@@ -58,39 +56,30 @@ pub fn answer(config: &Config, query: PathQuery, leader: mpsc::Sender<WorkerMess
     }));
 }
 
-/// Runs `work`, which reads the paths that `key` stands for, as `account`. Returns `None` if their file system does not answer.
+/// Runs `work`, which reads `paths`, as `account`. Returns `None` if the file system of one does not answer.
 pub async fn look_up<T: Send + 'static>(
     account: Option<&Account>,
-    key: String,
+    paths: Vec<String>,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
-    let lookup = Lookup::begin(key)?;
-    let work = move || {
-        let _lookup = lookup;
-        Ok(work())
+    let work = move || Ok(mount_lookups::probe(&paths).map(|()| work()));
+    timeout(TIMEOUT, user::run(account, work)).await.ok()?.ok()?
+}
+
+/// Returns the directories from which the submitter's Python imports, and which this worker lacks or has only a copy of. Blocks.
+pub fn missing_code(expected: &DirectoryId) -> Vec<&str> {
+    let is_own = |it: &&DirectoryId| {
+        matches!(
+            compare(it),
+            DirectoryMatch::Same | DirectoryMatch::SameMachine | DirectoryMatch::ReadOnly
+        )
     };
-    timeout(TIMEOUT, user::run(account, work)).await.ok()?.ok()
+    expected.code.iter().filter(|it| !is_own(it)).map(|it| it.path.as_str()).collect()
 }
 
-/// An entry of [`RUNNING`].
-struct Lookup((String, Instant, u64));
-
-impl Lookup {
-    fn begin(key: String) -> Option<Lookup> {
-        let mut running = RUNNING.lock();
-        let is_hung = running.iter().any(|it| it.0 == key && it.1.elapsed() >= TIMEOUT);
-        (!is_hung && running.len() < MAX_RUNNING).then(|| {
-            let entry = (key, Instant::now(), rand::random());
-            running.insert(entry.clone());
-            Lookup(entry)
-        })
-    }
-}
-
-impl Drop for Lookup {
-    fn drop(&mut self) {
-        RUNNING.lock().remove(&self.0);
-    }
+/// Returns the paths that a comparison with `id` reads.
+pub fn paths_of(id: &DirectoryId) -> Vec<String> {
+    id.code.iter().chain([id]).map(|it| it.path.clone()).collect()
 }
 
 fn compare(expected: &DirectoryId) -> DirectoryMatch {

@@ -16,10 +16,11 @@ use super::{
 };
 use crate::agent::driver::path_text;
 use crate::data::attempt_dir::{AttemptDir, CHECKPOINTS};
+use crate::data::project_dir::ProjectDir;
 use crate::data::settings::{checkpoints::Checkpoints, setup::LogSettings};
 use crate::system::account::Account;
 use drigs_client::blob::{self, Origin};
-use drigs_core::model::{Assignment, Collect as _, JobSpec, submit_context::SUBMIT_DIR};
+use drigs_core::model::{Assignment, Collect as _, JobSpec};
 
 pub const PLAN_FILE: &str = "staging.json";
 /// The path under which a container sees checkpoints that are in the attempt's directory.
@@ -36,6 +37,9 @@ pub struct Plan {
     /// Another path under which the job sees its working directory: in its container, or as the start of `$DRIGS_CHECKPOINT_DIR`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alias: Option<PathBuf>,
+    /// The [path](ProjectDir::path) at which the job sees its private working directory, unless that is the host path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project_path: Option<PathBuf>,
     pub artifacts: Vec<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub optional_artifacts: bool,
@@ -69,8 +73,7 @@ pub struct Directories {
     pub checkpoint_dir: Option<String>,
     /// Additional bind mounts of a container, from host path to container path.
     pub volumes: BTreeMap<String, String>,
-    /// The path at which the job sees its private working directory, if that is the path of an earlier attempt.
-    pub earlier_path: Option<String>,
+    pub project: Option<ProjectDir>,
     /// The checkpoint directory that a [resumable](Plan::is_resumable) job has named, relative to its working directory.
     pub named_checkpoint_dir: Option<PathBuf>,
 }
@@ -96,7 +99,13 @@ pub fn needs_staging(spec: &JobSpec) -> bool {
         || moves_data(spec)
         || needs_secrets(spec)
         || has_container_dir
+        || needs_empty_dir(spec)
         || !spec.project().datasets.is_empty()
+}
+
+/// Whether the job has no other directory to run in. A container has that of its image.
+fn needs_empty_dir(spec: &JobSpec) -> bool {
+    spec.has_empty_directory() || !spec.uses_container() && spec.host_directory().is_none()
 }
 
 /// Whether the worker must fetch secret values for the job: the user's secrets, or the access token of a job with steps.
@@ -105,7 +114,7 @@ pub fn needs_secrets(spec: &JobSpec) -> bool {
 }
 
 /// Whether the job has inputs, artifacts or synced checkpoints.
-pub fn moves_data(spec: &JobSpec) -> bool {
+fn moves_data(spec: &JobSpec) -> bool {
     let remote = spec.remote();
     !remote.artifacts.is_empty()
         || !remote.inputs.is_empty()
@@ -114,14 +123,12 @@ pub fn moves_data(spec: &JobSpec) -> bool {
 }
 
 impl Plan {
-    /// Chooses an attempt's working and checkpoint directories. `has_submit_dir` says whether the job's user can enter the
-    /// directory from which the job was submitted. Fails with a message for the user if inputs or artifacts would be in a directory
+    /// Chooses an attempt's working and checkpoint directories. Fails with a message for the user if inputs or artifacts would be in a directory
     /// that exists only inside the container.
     pub fn new(
         assignment: &Assignment,
         account: Option<Account>,
         dir: &AttemptDir,
-        has_submit_dir: bool,
     ) -> Result<(Plan, Directories), String> {
         let Assignment { spec, node, nodes, .. } = assignment;
         let remote = spec.remote();
@@ -133,11 +140,11 @@ impl Plan {
             Some(_) => needs_host_dir || named.as_ref().is_some_and(|dir| dir.is_relative()),
             None => moves_data(spec),
         };
-        let submit_dir = spec.env.get(SUBMIT_DIR).filter(|_| has_submit_dir && container.is_none());
-        let existing = spec.working_dir.as_ref().or(submit_dir).map(PathBuf::from);
+        let existing = spec.working_dir.as_ref().or(spec.host_directory()).map(PathBuf::from);
         let is_private = spec.has_files()
             || spec.project().links_datasets()
             || remote.depends_on_output_files()
+            || needs_empty_dir(spec)
             || (needs_dir && existing.is_none());
         let inside = if is_private { Some(dir.files()) } else { existing };
         let on_host = |path: &Path| match container {
@@ -156,6 +163,7 @@ impl Plan {
             account,
             working_dir,
             alias,
+            project_path: None,
             artifacts: artifacts_of(assignment),
             optional_artifacts: remote.optional_artifacts,
             checkpoint_dir: None,
@@ -196,10 +204,20 @@ impl Plan {
         Ok((plan, directories))
     }
 
-    /// Makes the job see its private working directory at `path`.
-    pub fn show_at(&mut self, path: &Path, directories: &mut Directories) {
-        self.alias.get_or_insert_with(|| path.to_owned());
-        directories.earlier_path = Some(path_text(path));
+    /// Returns the other paths under which the job sees its working directory.
+    pub fn aliases(&self) -> Vec<PathBuf> {
+        self.alias.iter().chain(&self.project_path).cloned().collect()
+    }
+
+    /// Returns the path of the working directory as the job sees it.
+    pub fn seen_dir(&self) -> Option<&PathBuf> {
+        self.project_path.as_ref().or(self.working_dir.as_ref())
+    }
+
+    /// Makes the job see its private working directory as `project` says.
+    pub fn show_as(&mut self, project: ProjectDir, directories: &mut Directories) {
+        let path = self.project_path.insert(project.path.clone());
+        directories.project = Some(project);
         if let Some(named) = &directories.named_checkpoint_dir {
             directories.checkpoint_dir = Some(path_text(&path.join(named)));
         }
@@ -236,7 +254,7 @@ impl Plan {
         let Some(used) = self.working_dir.as_ref().filter(|_| dir.files().exists()) else {
             return Ok(inodes);
         };
-        let names = self.alias.iter().chain([used]).cloned().collect();
+        let names = [self.aliases(), vec![used.clone()]].concat();
         let top = WorkingDir { dir: user::open_dir(&dir.files())?, names };
         let inside = self.declared_paths(&top)?;
         let found = inside.iter().filter_map(|it| dir.files().join(it).symlink_metadata().ok());

@@ -30,7 +30,7 @@ use drigs_core::model::{AttemptId, BlobHash};
 type Store = Arc<dyn ChunkStore>;
 
 fn look_at(dir: &Path) -> Look {
-    let (mut look, top) = (Look::new(), WorkingDir::open(dir, None).unwrap());
+    let (mut look, top) = (Look::new(), WorkingDir::open(dir, Vec::new()).unwrap());
     let mut listing = list(&top.dir, &[PathBuf::new()]).unwrap();
     listing.remove(Path::new(""));
     look.add(None, top, listing);

@@ -291,7 +291,8 @@ impl Transfers {
         if reason == EndReason::Success {
             return;
         }
-        let is_kept = dir.path().join(KEEP).exists() || (is_stopped && dir.files().exists());
+        let has_files = || dir.files().read_dir().is_ok_and(|mut it| it.next().is_some());
+        let is_kept = dir.path().join(KEEP).exists() || (is_stopped && has_files());
         let Some(path) = is_kept.then(|| Plan::read(&dir).ok()??.working_dir).flatten() else {
             return;
         };

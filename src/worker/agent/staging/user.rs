@@ -21,11 +21,13 @@ pub struct WorkingDir {
 }
 
 impl WorkingDir {
-    /// Opens the host directory `path`, which the job also knows as `alias`. Call it as the job's user.
-    pub fn open(path: &Path, alias: Option<PathBuf>) -> blob::Result<WorkingDir> {
+    /// Opens the host directory `path`, which the job also knows as `aliases`. Call it as the job's user.
+    pub fn open(path: &Path, aliases: Vec<PathBuf>) -> blob::Result<WorkingDir> {
         let dir = open_dir(path)?;
         // `$PWD` has the first name, and `getcwd` returns the second.
-        let names = [Some(path.to_owned()), path.canonicalize().ok(), alias];
+        let names = [Some(path.to_owned()), path.canonicalize().ok()]
+            .into_iter()
+            .chain(aliases.into_iter().map(Some));
         Ok(WorkingDir { dir, names: names.into_iter().flatten().collect() })
     }
 

@@ -3,6 +3,7 @@
 //! worker dials back for each one.
 
 pub(crate) mod exec;
+mod stdio;
 mod target;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};

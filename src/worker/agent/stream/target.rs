@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::{net::TcpStream, sync::Semaphore, time::timeout};
 
-use super::exec;
+use super::{exec, stdio::Stdio};
 use crate::agent::staging::{OutputService, files_stream::Location};
 use crate::data::attempt_dir::{AttemptDir, DataDir};
 use crate::shim::port;
@@ -20,6 +20,7 @@ use drigs_core::model::AttemptId;
 pub enum Target {
     Port(ForwardedSocket),
     Exec(AttemptDir),
+    Stdio(Stdio),
     Files(Location, String),
     Output(AttemptId, Location, WorkerRequest),
 }
@@ -56,6 +57,7 @@ impl Target {
         match self {
             Target::Port(socket) => socket.splice(&stream).await,
             Target::Exec(dir) => Box::pin(exec::serve(dir, stream)).await,
+            Target::Stdio(stdio) => Box::pin(stdio.serve(stream)).await,
             Target::Files(location, path) => Box::pin(location.serve(path, stream)).await,
             Target::Output(attempt, location, request) => {
                 Box::pin(output.clone().serve(attempt, location, request, stream)).await
@@ -71,6 +73,9 @@ impl Target {
         let (id, node) = (request.attempt, request.node);
         if let (StreamTarget::Files(path), Some(_)) = (&request.target, owner) {
             return Ok(Target::Files(Location::find(data_dir, (id, node), owner)?, path.clone()));
+        }
+        if request.target == StreamTarget::Stdio {
+            return Stdio::open(data_dir, id, owner).map(Target::Stdio);
         }
         if let StreamTarget::Output(request) = request.target {
             return Ok(Target::Output(id, Location::find(data_dir, (id, node), owner)?, request));
@@ -94,7 +99,7 @@ impl Target {
             StreamTarget::Files(path) => {
                 Ok(Target::Files(Location::find(data_dir, (id, node), None)?, path))
             }
-            StreamTarget::Output(_) => unreachable!("handled above"),
+            StreamTarget::Output(_) | StreamTarget::Stdio => unreachable!("handled above"),
             StreamTarget::Port(port) => {
                 let socket =
                     port::connect(&dir.prepared().map_err(unreadable)?.launch, shim, port)?;

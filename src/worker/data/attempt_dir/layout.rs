@@ -110,7 +110,9 @@ impl AttemptDir {
     pub fn append_notice(&self, text: &str) -> io::Result<()> {
         let output = self.outputs().into_iter().min().ok_or(ErrorKind::NotFound)?;
         let mut file = OpenOptions::new().append(true).open(output)?;
-        file.write_all(format!("drigs: {text}\n").as_bytes())
+        let line = format!("drigs: {text}\n");
+        let _ = crate::data::relay::append_notice(&self.path, &line);
+        file.write_all(line.as_bytes())
     }
 
     /// An empty file that is created just before a job with checkpoints gets its stop signal, and removed if the job must be killed. What
@@ -170,6 +172,14 @@ impl AttemptDir {
     /// started from it.
     pub fn prepared(&self) -> io::Result<Prepared> {
         Ok(serde_json::from_slice(&fs::read(self.path.join("launch.json"))?)?)
+    }
+
+    /// Removes the exported variables from the record of an attempt that has ended, because they are kept only encrypted.
+    pub(crate) fn forget_exports(&self) -> io::Result<()> {
+        let mut prepared = self.prepared()?;
+        let exported = std::mem::take(&mut prepared.launch.scratch.exported);
+        prepared.launch.env.retain(|name, _| !exported.contains(name));
+        if exported.is_empty() { Ok(()) } else { self.write_record("launch.json", &prepared) }
     }
 
     /// Takes exclusive ownership of the attempt by creating its claim file, `shim.json`. Returns the open file, or `None` if
@@ -369,9 +379,10 @@ impl AttemptDir {
     /// Writes the attempt's final result to `exit.json` in place of its shim, which is no longer alive. Keeps any exit status that
     /// the shim already recorded.
     pub fn conclude(&self, ended: Ended, survivors: Vec<i32>) -> io::Result<Exit> {
-        if let Some(steps) = self.prepared().ok().and_then(|prepared| prepared.launch.steps) {
+        if let Ok(Prepared { launch, .. }) = self.prepared() {
             // Leftover temporary files must not prevent recording the result.
-            let _ = steps.dir.remove();
+            let _ = launch.steps.map(|it| it.dir.remove());
+            let _ = launch.scratch.project.map(|it| it.close_parent(&self.path));
         }
         let mut exit = self.exit().unwrap_or_else(|| Exit::at_once(ended, wall_clock()));
         exit.tree = if survivors.is_empty() { Tree::Empty } else { Tree::Unkillable(survivors) };

@@ -75,6 +75,7 @@ pub use self::{
         Claim, Ended, Exit, Held, Hooks, Intent, JobStdio, Launch, Portion, Prepared, Rank,
         RankEnd, StopCause, Stopped, Tree,
     },
+    record::{Method, ProjectDir},
     retention::{Retention, prune},
     scan::{Found, FoundState, scan},
 };

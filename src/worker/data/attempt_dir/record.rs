@@ -9,6 +9,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::files::{FILES, JobFiles};
+use crate::data::relay::Relayed;
 use crate::data::settings::apptainer;
 use crate::data::settings::checkpoints::Checkpoints;
 use crate::data::settings::port_guard::PortGuard;
@@ -53,8 +54,8 @@ pub struct Launch {
     /// they name, and adds `PWD` and the path of the checkpoint to restore.
     pub env: BTreeMap<String, String>,
     pub working_dir: String,
-    /// The directory from which the job was submitted. The job runs there if the directory exists on this worker, and otherwise
-    /// in `working_dir`.
+    /// The directory from which the job was submitted, if release 0.7.0 has started it. The job ran there if the directory existed,
+    /// and otherwise in `working_dir`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preferred_dir: Option<String>,
     pub umask: u32,
@@ -111,7 +112,7 @@ pub struct Launch {
     pub files: Option<JobFiles>,
 }
 
-/// The temporary directories that an attempt has for itself, and that are deleted with it.
+/// The directories, streams and variables that an attempt has only while it runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scratch {
     /// The path for `TMPDIR`. If it exists, the shim adds a suffix.
@@ -123,9 +124,18 @@ pub struct Scratch {
     /// Whether the attempt gets a `/proc` without the processes of other users.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub private_proc: bool,
-    /// The directory to mount at the working directory's path, if that is the path of an earlier attempt.
+    /// The host path of the job's own directory, if the job sees that at another path or runs in a subdirectory of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub working_dir: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<ProjectDir>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subdirectory: Option<String>,
+    #[serde(default, skip_serializing_if = "drigs_core::model::is_default")]
+    pub relayed: Relayed,
+    /// The names of the exported variables. They leave the record when the attempt is archived.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exported: Vec<String>,
 }
 
 /// The files on the worker for a job's standard streams.
@@ -230,6 +240,9 @@ pub struct Exit {
     /// The results of a distributed job's ranks, in order of exit.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ranks: Vec<RankEnd>,
+    /// Whether the command has read input from `drigs run`, or has waited for it in vain.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub used_input: bool,
     /// Whether the port on which a distributed job's ranks rendezvous was in use by another process.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub port_taken: bool,
@@ -380,6 +393,11 @@ impl Launch {
         Path::new(self.host_working_dir()).ends_with(format!("{}/{FILES}", self.attempt))
     }
 
+    /// Whether that is the case, and the command runs at their top.
+    pub(crate) fn runs_at_top(&self) -> bool {
+        self.runs_in_its_files() && self.scratch.subdirectory.is_none()
+    }
+
     /// Returns a name for a project's job that no other job has, also in a cluster that was rebuilt.
     pub(crate) fn project_job(&self) -> Option<String> {
         let resolve_at = self.setup.as_ref()?.environment.as_ref()?.resolve_at;
@@ -417,6 +435,7 @@ impl Exit {
             max_rss_bytes: 0,
             tree: Tree::Empty,
             ranks: Vec::new(),
+            used_input: false,
             port_taken: false,
             oom_killed: false,
             oom_by_others: false,
@@ -465,6 +484,7 @@ impl Exit {
         outcome.tail = self.tail.clone();
         outcome.blameless = self.oom_by_others && outcome.reason == EndReason::OutOfMemoryHost;
         outcome.results = self.results.clone();
+        outcome.is_final = self.used_input && outcome.reason != EndReason::Success;
         if let Ended::StartFailed { is_final, cuda_code, .. } = &self.ended {
             (outcome.is_final, outcome.cuda_code) = (*is_final, cuda_code.clone());
         }
@@ -615,4 +635,24 @@ mod as_text {
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<AttemptId, D::Error> {
         String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
     }
+}
+
+/// How a job sees its own directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProjectDir {
+    pub path: PathBuf,
+    pub method: Method,
+    /// Whether the job can write to the parent. Snapshots would lack those files, so a resumable job cannot.
+    pub has_parent: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Method {
+    /// Mounts in the shim's namespace, in which a tmpfs covers the projects' paths.
+    Mount,
+    /// Volumes of the job's container.
+    Volume,
+    /// The directory is moved into its private parent, and leaves a link. That is safe only for a job with the worker's own rights.
+    Move,
 }

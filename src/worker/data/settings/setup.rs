@@ -94,8 +94,11 @@ pub struct Setup {
 pub struct UserVariables {
     /// Those of `-e`.
     pub named: BTreeSet<String>,
-    /// Those of `--export ALL`.
+    /// The exported ones that builds get.
     pub exported: BTreeSet<String>,
+    /// The exported ones that builds do not get, each with the worker's value that it has replaced.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub hidden: BTreeMap<String, Option<String>>,
     pub secrets: BTreeSet<String>,
     pub sweep: BTreeSet<String>,
 }

@@ -94,8 +94,8 @@ impl Places {
     /// If `path` reaches a private directory through a bind mount or a symbolic link, returns the same file under that directory's own
     /// path. Otherwise returns `path`. Blocks.
     ///
-    /// The other methods compare paths as text, so call this first. A resumed job's working directory is such a bind mount, at its
-    /// [earlier path](crate::data::earlier_path).
+    /// The other methods compare paths as text, so call this first. An upload is such a bind mount, at its
+    /// [project's path](crate::data::project_dir).
     pub fn resolve(&self, path: PathBuf) -> PathBuf {
         if self.private.is_empty() || self.is_private(&path) {
             return path;

@@ -9,7 +9,8 @@ use std::{
 
 use rustix::fs::{AtFlags, FileType, Uid, chownat};
 
-use super::command::{as_user, cannot, notice, run, strict_shell};
+use super::command::{SetupError, as_user, cannot, notice, run, strict_shell};
+use super::dataset_check::Check;
 use crate::data::attempt_dir::{create_owned_dir, remove_tree};
 use crate::data::cache;
 use crate::data::datasets::{FILL_LOCK, reset, seal};
@@ -36,20 +37,24 @@ fn disown(dir: &Path, owner: &Account) -> io::Result<()> {
     Ok(result?)
 }
 
-/// Fills the datasets that are not complete, and checks that the job's `account` can read all of them. For a job outside a
+/// Fills the datasets that are not complete, and checks that the job's account can read all of them. For a job outside a
 /// container, also mounts them read-only. Call it in the job's process, before it gives up the worker's rights.
 pub fn provide(
-    proof: &SingleThreaded,
+    check: &Check<'_>,
     datasets: &[LocalDataset],
-    account: Option<&Account>,
     in_container: bool,
-) -> Result<(), String> {
+) -> Result<(), SetupError> {
+    let Check { proof, account, .. } = *check;
     for local in datasets {
         let id = &local.dataset.id;
         let readable =
             || fs::read_dir(&local.path).map(drop).map_err(|it| cannot("read", &local.path, &it));
-        let provided = local.fill(proof).and_then(|()| as_user(proof, account, readable));
-        provided.map_err(|cause| format!("cannot provide the dataset {id}: {cause}"))?;
+        let provided =
+            local.fill(proof).and_then(|is_new| as_user(proof, account, readable).map(|()| is_new));
+        check.run(
+            local,
+            provided.map_err(|cause| format!("cannot provide the dataset {id}: {cause}"))?,
+        )?;
     }
     if in_container || datasets.is_empty() {
         return Ok(());
@@ -74,9 +79,10 @@ pub fn provide(
 }
 
 impl LocalDataset {
-    fn fill(&self, proof: &SingleThreaded) -> Result<(), String> {
+    /// Returns whether it has run the dataset's command.
+    fn fill(&self, proof: &SingleThreaded) -> Result<bool, String> {
         let is_incomplete = |entry: &&Entry| entry.completed_at().is_none();
-        let Some(entry) = self.entry.as_ref().filter(is_incomplete) else { return Ok(()) };
+        let Some(entry) = self.entry.as_ref().filter(is_incomplete) else { return Ok(false) };
         let id = &self.dataset.id;
         let (DatasetSource::Command(script), true) = (&self.dataset.source, self.may_fill) else {
             return Err(String::from("it was removed from this worker while the job was starting"));
@@ -85,7 +91,7 @@ impl LocalDataset {
         let wait = || notice(&format!("waiting for another task that fills the dataset {id}"));
         let _lock = cache::lock(&entry.sibling(FILL_LOCK), wait).map_err(unwritable)?;
         if !is_incomplete(&entry) {
-            return Ok(());
+            return Ok(false);
         }
         notice(&format!("filling the dataset {id}"));
         let owner = self.owner.as_ref();
@@ -103,6 +109,6 @@ impl LocalDataset {
         };
         let filled = filled.and_then(|()| publish().map_err(unwritable));
         // The periodic cleanup tries again.
-        filled.inspect_err(|_| _ = remove_tree(entry.path()))
+        filled.inspect_err(|_| _ = remove_tree(entry.path())).map(|()| true)
     }
 }

@@ -44,7 +44,7 @@ impl Helper {
             return Ok(Some(Helper(child, ours)));
         }
         sys::close_from_all_but(3, &[theirs.as_fd()]);
-        let data = DataDir::at(setup.dir.ancestors().nth(3).expect("it is in `attempts/ID`"));
+        let data = setup.data_dir();
         let overlay = Overlay::new(&setup.dir, dirs);
         while let Ok(request) = receive(&theirs) {
             let _ = match request {
@@ -88,7 +88,7 @@ impl Drop for Helper {
 }
 
 /// Waits for the agent until the attempt is stopped, which kills this process.
-fn ask(data: &DataDir, question: &Question) -> Reply {
+pub(super) fn ask(data: &DataDir, question: &Question) -> Reply {
     loop {
         match package_socket::ask(data, question) {
             Ok(reply) => return reply,

@@ -5,6 +5,7 @@
 
 mod alias;
 mod command;
+pub mod dataset_check;
 pub mod datasets;
 mod environment;
 pub mod helper;
@@ -27,7 +28,8 @@ use self::{
     helper::Helper,
 };
 use crate::data::attempt_dir::{
-    AttemptDir, Ended, Exit, Launch, allow_traversal, create_owned_dir, given::recorder::Recorder,
+    AttemptDir, DataDir, Ended, Exit, Launch, allow_traversal, create_owned_dir,
+    given::recorder::Recorder,
 };
 use crate::data::settings::setup::{JobDirs, SETUP_DONE, SETUP_LOCK, Setup};
 use crate::data::{cache, compile_caches::Slot, results};
@@ -117,6 +119,10 @@ pub fn close(launch: &Launch, compiled: Option<Slot>, exit: Option<&Exit>) {
 }
 
 impl Setup {
+    pub fn data_dir(&self) -> DataDir {
+        DataDir::at(self.dir.ancestors().nth(3).expect("it is in `attempts/ID`"))
+    }
+
     /// Whether a process that starts now may have to wait for the setup.
     pub fn is_pending(&self) -> bool {
         !self.dir.with_file_name(SETUP_DONE).exists()

@@ -2,12 +2,11 @@
 
 use std::{
     io::{self, PipeWriter, Write},
-    os::fd::{AsFd, BorrowedFd},
+    os::fd::{AsFd, AsRawFd as _, BorrowedFd},
 };
 
 use rustix::{
     fs::Mode,
-    io::Errno,
     process::{
         Pid, Resource, Rlimit, Signal, chdir, getppid, getrlimit, ioctl_tiocsctty,
         set_parent_process_death_signal, setpgid, setrlimit, setsid, umask,
@@ -19,11 +18,13 @@ use super::program::Program;
 use crate::data::attempt_dir::{Launch, create_owned_dir};
 use crate::data::settings::{apptainer::Image, checkpoints};
 use crate::shim::apptainer::{self, Invocation};
-use crate::shim::setup::{self, SetupError, datasets, helper::Helper, images, shell, volumes};
-use crate::shim::{activate::activate_with_shell, gate::Waiter, script::Script};
+use crate::shim::setup::{
+    self, SetupError, dataset_check::Check, datasets, helper::Helper, images, shell, volumes,
+};
+use crate::shim::{activate::activate, gate::Waiter, script::Script};
 use crate::system::account::switch_user;
 use crate::system::cgroup::CgroupHandle;
-use crate::system::sys::{self, SingleThreaded, error_text};
+use crate::system::sys::{self, SingleThreaded};
 use drigs_core::model::{Job, submit_context::SCRIPT};
 
 /// Target for a job's open-file soft limit. A higher limit slows down programs that iterate over all descriptors.
@@ -49,9 +50,6 @@ pub struct Child<'a> {
     notice_pipe: PipeWriter,
     /// How the job's setup differs from the submission.
     notices: Vec<String>,
-    /// The warning about paths of the submitter's shell. It is not printed, because the output of a job that needs none of these
-    /// paths must not change.
-    left_out: Option<String>,
     /// See [`checkpoints::SOURCE`].
     source: Option<String>,
 }
@@ -75,16 +73,7 @@ impl<'a> Child<'a> {
         error_pipe: PipeWriter,
         notice_pipe: PipeWriter,
     ) -> Self {
-        Child {
-            launch,
-            stdio,
-            waiter,
-            error_pipe,
-            notice_pipe,
-            notices: Vec::new(),
-            left_out: None,
-            source: None,
-        }
+        Child { launch, stdio, waiter, error_pipe, notice_pipe, notices: Vec::new(), source: None }
     }
 
     /// Enters the `cgroups`, switches to the job's user, calls `pre_exec` and executes the job. On failure, reports the error to the
@@ -98,7 +87,8 @@ impl<'a> Child<'a> {
     ) -> ! {
         let Child { launch, stdio, waiter, .. } = self;
         let pipes = [self.error_pipe.as_fd(), self.notice_pipe.as_fd()];
-        let keep = pipes.into_iter().chain(waiter.map(AsFd::as_fd));
+        let keep =
+            pipes.into_iter().chain(waiter.map(AsFd::as_fd)).chain(diverted_stdout(launch, stdio));
         let prepared = cgroups
             .try_for_each(|cgroup| cgroup.enter().map_err(|error| (Step::Cgroup, error)))
             .and_then(|()| prepare(launch, stdio).map_err(|it| (Step::Prepare, it)))
@@ -119,7 +109,7 @@ impl<'a> Child<'a> {
         let is_session = stdio.is_terminal || !stdio.shows_notices;
         resolved.iter_mut().filter(|_| is_session).for_each(shell::wrap);
         // The text fits into `PIPE_BUF` bytes, so the write is atomic and does not block.
-        let warning = [&self.notices, self.left_out.as_slice()].concat().join("; ");
+        let warning = self.notices.join("; ");
         let warning = String::from_iter(warning.chars().take(Job::MAX_WARNING_CHARS));
         let _ = self.notice_pipe.write_all(warning.as_bytes());
         self.notices.extend(self.source.take().filter(|_| resolved.is_ok()));
@@ -127,13 +117,13 @@ impl<'a> Child<'a> {
             setup::pull_docker_image(resolved);
             waiter.wait();
         }
+        diverted_stdout(launch, stdio).into_iter().for_each(|it| _ = sys::duplicate_onto(it, 1));
         let error = match resolved {
             Ok(resolved) if stdio.shows_notices => exec_with_notices(&resolved, &self.notices),
             Ok(resolved) => exec_with_notices(&resolved, &[]),
             Err((step, error)) => StartError::failed(step, &error, launch),
         };
         // The output of a failed start is discarded, so the notices become part of the reason.
-        self.notices.extend(self.left_out);
         let error = error.with_notices(self.notices);
         let _ = self.error_pipe.write_all(&serde_json::to_vec(&error).unwrap_or_default());
         sys::exit_now(127)
@@ -145,15 +135,13 @@ impl<'a> Child<'a> {
     fn resolve(&mut self, Provided { image, helper }: Provided) -> Result<Launch, StepError> {
         let (launch, notices) = (self.launch, &mut self.notices);
         let mut resolved = launch.clone();
-        let dir = enter_dir(launch, notices).map_err(|error| (Step::WorkingDir, error))?;
-        resolved.env.entry("PWD".to_owned()).or_insert_with(|| dir.to_owned());
+        chdir(&launch.working_dir).map_err(|errno| (Step::WorkingDir, errno.into()))?;
+        resolved.env.entry("PWD".to_owned()).or_insert_with(|| launch.working_dir.clone());
         let restored = resolved.env.remove(checkpoints::NOTICES).unwrap_or_default();
         self.source = resolved.env.remove(checkpoints::SOURCE);
         notices.extend(restored.lines().map(str::to_owned));
         resolved.env.extend(launch.checkpoints.iter().flat_map(|it| it.restore(notices)));
-        let (activation, warning) = activate_with_shell(&mut resolved.env);
-        notices.extend(activation);
-        self.left_out = warning;
+        notices.extend(activate(&mut resolved.env).map_err(setup_error)?);
         crate::system::nccl::apply_user_file(&mut resolved.env);
         if let Some(setup) = &launch.setup {
             setup.build(&mut resolved, helper).map_err(setup_error)?;
@@ -210,9 +198,18 @@ fn prepare(launch: &Launch, stdio: &Stdio<'_>) -> io::Result<()> {
     for (number, stream) in (0..).zip(stdio.streams) {
         sys::duplicate_onto(stream, number)?;
     }
+    if diverted_stdout(launch, stdio).is_some() {
+        sys::duplicate_onto(stdio.streams[2], 1)?;
+    }
     umask(Mode::from_bits_truncate(launch.umask));
     sys::unblock_signals();
     Ok(())
+}
+
+/// Returns the command's stdout if `drigs run` must get nothing else there. The setup then prints to stderr.
+fn diverted_stdout<'a>(launch: &Launch, stdio: &Stdio<'a>) -> Option<BorrowedFd<'a>> {
+    Some(stdio.streams[1])
+        .filter(|it| launch.scratch.relayed.stderr && stdio.shows_notices && it.as_raw_fd() > 2)
 }
 
 /// Returns the `oom_score_adj` with which a job starts. The agent changes it as the job grows. Killing a Docker client frees nothing.
@@ -245,8 +242,10 @@ fn begin_setup(
     renamed.and_then(|()| die_with_parent(shim)).map_err(|error| (Step::Prepare, error))?;
     let account = dirs.account.as_ref();
     let helper = Helper::start(proof, launch).map_err(|error| (Step::Prepare, error))?;
-    let datasets = launch.setup.as_ref().map_or(&[][..], |setup| &setup.datasets);
-    datasets::provide(proof, datasets, account, launch.is_contained()).map_err(setup_error)?;
+    if let Some(setup) = &launch.setup {
+        let check = Check { proof, data: setup.data_dir(), attempt: launch.attempt, account };
+        datasets::provide(&check, &setup.datasets, launch.is_contained()).map_err(setup_error)?;
+    }
     let Some((settings, instance)) = launch.instance() else {
         return Ok(Provided { image: None, helper });
     };
@@ -259,30 +258,6 @@ fn begin_setup(
 
 fn setup_error(error: impl Into<SetupError>) -> StepError {
     (Step::Setup, io::Error::other(error.into()))
-}
-
-/// Enters the directory from which the job was submitted, if that is set and accessible. Otherwise enters the job's configured
-/// working directory, by default the user's home. Returns the directory entered.
-fn enter_dir<'a>(launch: &'a Launch, notices: &mut Vec<String>) -> io::Result<&'a str> {
-    let denied = match launch.preferred_dir.as_deref().map(|dir| (dir, chdir(dir))) {
-        Some((dir, Ok(()))) => return Ok(dir),
-        Some((_, Err(errno))) => Some(errno),
-        None => None,
-    };
-    chdir(&launch.working_dir)?;
-    notices.extend(denied.map(|errno| explain_dir(errno, launch)));
-    Ok(&launch.working_dir)
-}
-
-/// Returns a warning that the worker cannot enter the directory from which the job was submitted, and where the job runs instead.
-fn explain_dir(denied: Errno, launch: &Launch) -> String {
-    let preferred = launch.preferred_dir.as_deref().unwrap_or_default();
-    let why = error_text(&denied.into());
-    let dir = &launch.working_dir;
-    format!(
-        "this worker cannot enter `{preferred}`, where the job was submitted ({why}), so it runs in `{dir}`: \
-         use `--files .` to upload a copy, or `--chdir DIR` to choose another directory"
-    )
 }
 
 /// Prints setup warnings to the job's stderr, then replaces this process with the job's command. Returns only on failure.

@@ -49,7 +49,8 @@ pub fn broken(selection: &Selection) -> impl Iterator<Item = String> {
     links.filter_map(|(name, file)| {
         let target = to_entry(name, file).link_destination().ok()??;
         let is_uploaded = target.ancestors().any(|path| selection.files.contains_key(path))
-            || selection.contains(&target);
+            || selection.contains(&target)
+            || selection.empty_directories.iter().any(|it| it.starts_with(&target));
         (!is_uploaded && file.path.exists()).then(|| {
             let (name, target) = (name.display(), target.display());
             format!(

@@ -15,11 +15,11 @@ use std::{
 use super::links;
 use drigs_client::api::blob::ChunkStore;
 use drigs_client::blob::{
-    self, FileTimes, Kind, Limits, Progress, Sink, Stamp, Stamped, StatCache, Summary, WalkOptions,
-    Walked, Walker, writers,
+    self, Entry, FileTimes, Kind, Limits, Progress, Sink, Stamp, Stamped, StatCache, Summary,
+    WalkOptions, Walked, Walker, writers,
 };
 use drigs_client::spec::files::{Selected, Selection};
-use drigs_core::model::{BlobHash, Bytes, Collect as _, TreeRef};
+use drigs_core::model::{BlobHash, Bytes, Collect as _, Sort as _, TreeRef};
 
 /// A smaller upload is not cached, because reading it takes no noticeable time.
 const MIN_CACHED_SIZE: Bytes = Bytes::from_mib(16);
@@ -51,16 +51,19 @@ pub async fn upload(
                 file.stamp.take_if(|it| written.contains_key(&it.inode));
             }
         }
+        let directories = listed.empty_directories.iter().map(|it| Entry::new(it, Kind::Directory));
+        files.extend(directories.map(|entry| Stamped { entry, stamp: Some(Stamp::EMPTY) }));
+        files.order_by_key(|it| it.entry.path.clone());
         Ok((files, FileTimes(times), source.and_then(|it| StatCache::decode(&fs::read(it).ok()?))))
     })
     .await?;
     let usable = old.unwrap_or_default().usable(&files, store).await?;
     progress.skip(usable.size());
     let fill = move |sink: &mut dyn Sink| {
-        let (selected, mut walked) = (Vec::from_iter(&selection.files), Walked::default());
+        let mut walked = Walked::default();
         let cache = usable.add_files(&files, sink, &mut |index, sink| {
-            let (name, file) = selected[index];
-            read(name, file, limit, sink).map(|it| walked.merge(it))
+            let entry = &files[index].entry;
+            read(entry, selection.files.get(&entry.path), limit, sink).map(|it| walked.merge(it))
         })?;
         walked.check()?;
         if let Some(path) = path {
@@ -88,14 +91,20 @@ fn stamped(name: &Path, file: &Selected) -> Stamped {
     Stamped { entry, stamp: Stamp::of(&metadata) }
 }
 
-fn read(name: &Path, file: &Selected, limit: Bytes, sink: &mut dyn Sink) -> blob::Result<Walked> {
+/// `file` is `None` for a directory.
+fn read(
+    entry: &Entry,
+    file: Option<&Selected>,
+    limit: Bytes,
+    sink: &mut dyn Sink,
+) -> blob::Result<Walked> {
     let options = WalkOptions { limits: Limits::with_size(limit.0), require_unchanged: false };
-    let (mut walker, path) = (Walker::new(options, sink), &file.path);
-    if file.link.is_some() {
-        walker.add(&links::to_entry(name, file), &mut io::empty())?;
-    } else {
+    let mut walker = Walker::new(options, sink);
+    if let Some(Selected { path, link: None, .. }) = file {
         let parent = blob::open_dir(path.parent().unwrap_or(path))?;
-        walker.visit(&parent, Path::new(path.file_name().unwrap_or_default()), name)?;
+        walker.visit(&parent, Path::new(path.file_name().unwrap_or_default()), &entry.path)?;
+    } else {
+        walker.add(entry, &mut io::empty())?;
     }
     Ok(walker.finish())
 }

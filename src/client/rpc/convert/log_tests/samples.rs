@@ -510,7 +510,13 @@ fn project_samples(
     };
     let tree = TreeRef { root: BlobHash([7; 32]), size: Bytes(9) };
     let create = |source, gc_epoch| {
-        let dataset = NewDataset { name: "d".into(), source, shared: true, key: "key".into() };
+        let dataset = NewDataset {
+            name: "d".into(),
+            source,
+            shared: true,
+            key: "key".into(),
+            contents: String::new(),
+        };
         Command::ChangeDatasets(DatasetChange::Create { owner: "ada".into(), dataset, gc_epoch })
     };
     let delete = DatasetChange::Delete { owner: "ada".into(), name: "d".into(), version: Some(2) };

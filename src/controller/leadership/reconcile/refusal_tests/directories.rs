@@ -27,7 +27,7 @@ fn answers(words: &str) -> BTreeMap<WorkerId, PathAnswer> {
         .collect()
 }
 
-/// Submits job 1 on the machine `a`, and returns the warning.
+/// Submits job 1 on the machine `a`, and returns the warning, or the reason for its refusal.
 fn submit(cluster: &mut Cluster, options: &str, words: &str) -> String {
     cluster.script(&["level 30"]);
     let state = &cluster.world.state;
@@ -35,7 +35,11 @@ fn submit(cluster: &mut Cluster, options: &str, words: &str) -> String {
     let Command::SubmitJob(mut submission) = command else { panic!("not a submission") };
     let id =
         DirectoryId { path: "/p".into(), host: "a.example.org".into(), ..DirectoryId::default() };
-    let choice = directory::choose(state, &submission.user, &submission.spec, &id, &answers(words));
+    let choice =
+        match directory::choose(state, &submission.user, &submission.spec, &id, &answers(words)) {
+            Ok(choice) => choice,
+            Err(refusal) => return refusal,
+        };
     if !choice.workers.is_empty() {
         submission.spec.env.insert(NEEDS_DIRECTORY.to_owned(), String::new());
     }
@@ -61,16 +65,20 @@ fn the_submission_names_the_workers_that_are_left_out() {
         ("", "R R C", "a b", "only on a, b"),
         ("", "R R R", "a b c", ""),
         ("", "Se S S", "b c", "comes without your Python environment or datasets on a;"),
-        ("", "Se Se C", "a b", "only on a, b"),
-        ("", "Sd C Cd", "a b c", "cannot run on the workers that have your directory `/p`"),
-        ("", "M C M", "a b c", "so it may use the copy on b,"),
+        ("", "Se Se C", "", "your own Python environment"),
+        ("", "Sd C Cd", "", "`/p` is only on a, where the job cannot run"),
+        ("", "M C M", "a b c", ""),
         ("", "M M M", "a b c", ""),
-        ("nodes 2", "Se S C", "a b", "only on a, b"),
-        ("nodes 3", "S S C", "a b c", "so it may use the copy on c,"),
+        ("nodes 2", "Se S C", "", "your own Python environment"),
+        ("nodes 2", "S ? C", "", "only on a"),
+        ("nodes 4", "S C C", "", "only on a"),
+        ("nodes 3", "S S C", "", "`/p` is only on a, b, where the job cannot run"),
     ] {
         let mut cluster = Cluster::new("a b c", &[]);
         let said = submit(&mut cluster, &format!("array 0-8 {options}"), words);
-        assert_eq!(cluster.run_on(), workers, "{words}");
+        let is_refused = cluster.world.state.jobs.is_empty();
+        assert_eq!(is_refused, said.contains("cannot run"), "{words}: {said}");
+        assert_eq!(if is_refused { String::new() } else { cluster.run_on() }, workers, "{words}");
         assert!(said.contains(warning) && said.is_empty() == warning.is_empty(), "{words}: {said}");
         assert!(
             said.is_empty() || said.contains("`--files .`") || said.contains("`--project`"),
@@ -86,10 +94,14 @@ fn no_task_runs_in_a_copy_while_a_worker_has_the_directory() {
         let words = [1, 6, 36].map(|it| kinds[index / it % 6]);
         let Some(own) = words.iter().position(|it| it.starts_with('S')) else { continue };
         let mut cluster = Cluster::new("a b c", &[]);
-        submit(&mut cluster, "array 0-3", &words.join(" "));
+        if submit(&mut cluster, "array 0-3", &words.join(" ")).contains("cannot run") {
+            assert!(!words.contains(&"S"), "{words:?}");
+            continue;
+        }
         cluster.script(&[&format!("drain {}", ["a", "b", "c"][own])]);
         for worker in cluster.run_on().bytes().filter(|it| *it != b' ') {
-            assert!(words[usize::from(worker - b'a')].starts_with('S'), "{words:?}");
+            let found = words[usize::from(worker - b'a')];
+            assert!(found == "S" || (found == "R" && !words.contains(&"S")), "{words:?}");
         }
         assert!(cluster.job().failed.is_empty(), "{words:?}");
     }

@@ -193,9 +193,9 @@ impl Docker {
         }
         if let Some(dir) = &work.working_dir {
             flag("workdir", dir.clone());
-            if work.files.is_some() {
-                flag("volume", format!("{}:{dir}", work.host_dir.as_ref().unwrap_or(dir)));
-            }
+        }
+        for (outside, inside) in &work.own_volumes {
+            flag("volume", format!("{outside}:{inside}"));
         }
         if work.needs_host_network() {
             flag("network", String::from("host"));
@@ -225,10 +225,7 @@ impl Docker {
         for (outside, inside) in container.volumes.iter().chain(&work.volumes) {
             flag("volume", format!("{outside}:{inside}"));
         }
-        let passed = launch
-            .env
-            .iter()
-            .filter(|(name, _)| work.env.contains_key(*name) || !native::is_inherited(name));
+        let passed = launch.env.iter().filter(|(name, _)| native::reaches_container(work, name));
         for (name, value) in passed {
             match affects_client(name) {
                 true => flag("env", format!("{name}={value}")),
@@ -250,7 +247,6 @@ impl Docker {
             argv: args,
             env: others.chain(own.into_iter().flatten()).into_map(),
             working_dir: String::from("/"),
-            preferred_dir: None,
             // The Docker client needs the agent's privileges.
             account: None,
             container: Some(Contained { client: self.client.clone(), name }),

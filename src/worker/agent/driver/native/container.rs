@@ -1,12 +1,12 @@
 //! Adapts the script and environment captured at submission to a job that runs in a container, where host paths are not valid.
 
-use crate::system::env::{SERVICE_PORT, SERVICE_PREFIX, is_portable};
+use crate::system::env::{SERVICE_PORT, SERVICE_PREFIX, is_inherited, is_portable};
 use crate::system::network::{has_password, is_proxy_url};
 use crate::{agent::driver::Work, shim::script::original_path};
-use drigs_core::model::Collect as _;
 use drigs_core::model::submit_context::{
     self, SCRIPT, SUBMIT_DIR, Variables, script::ScriptCommand,
 };
+use drigs_core::model::{Collect as _, exports::LeftBehind};
 
 /// Shell code that starts a submitted script inside a container. It runs the original file if the container has it with the same
 /// text, and otherwise a temporary copy. Minimal images have no `/tmp`, but every container has its own `/dev/shm`.
@@ -24,13 +24,25 @@ exec "$_interpreter" ${_option:+"$_option"} "$_file" "$@""#;
 
 /// Returns a copy of the job description whose command and environment variables are valid inside a container.
 pub fn adapt(work: &Work) -> Work {
-    let captured = submit_context::captured(&work.env).filter(|(name, _)| is_portable(name));
+    let captured = submit_context::captured(&work.env)
+        .filter(|(name, _)| is_portable(name) || is_chosen(work, name));
     let mut env: Variables = captured.chain(submit_context::explicit(&work.env)).into_map();
     for name in [SERVICE_PORT, SERVICE_PREFIX] {
         env.extend(work.env.get(name).map(|value| (name.to_owned(), value.clone())));
     }
     let argv = script_command(work).unwrap_or_else(|| work.argv.clone());
     Work { env, argv, ..work.clone() }
+}
+
+/// Whether the container gets the variable `name` of its launch. It does not get those that only describe the worker.
+pub fn reaches_container(work: &Work, name: &str) -> bool {
+    let is_exported = || submit_context::captured(&work.env).any(|it| it.0 == name);
+    work.env.contains_key(name) || !is_inherited(name) || is_chosen(work, name) && is_exported()
+}
+
+/// The client has already left the machine's variables out, unless the job has `--export ALL`.
+fn is_chosen(work: &Work, name: &str) -> bool {
+    ["PYTHONPATH", "TZ"].contains(&name) && LeftBehind::of(&work.env).is_some()
 }
 
 /// Whether a proxy variable must be kept out of containers. A container cannot reach a proxy on the host's loopback, and `ps`

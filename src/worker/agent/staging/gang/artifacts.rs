@@ -33,8 +33,7 @@ pub async fn store(
     view.update(client, Bytes::new()).await?;
     let (observer, own, offset) = (observer.clone(), plan.clone(), view.offset());
     let look = move || {
-        let top =
-            WorkingDir::open(&own.working_dir.clone().unwrap_or_default(), own.alias.clone())?;
+        let top = WorkingDir::open(&own.working_dir.clone().unwrap_or_default(), own.aliases())?;
         let (mut observed, mut listing) = (observer.read(), list_artifacts(&top, &own.artifacts)?);
         let prefix = Path::new(SNAPSHOT_ARTIFACTS);
         let foreign;

@@ -57,7 +57,7 @@ impl Given {
         {
             given.checkpoints = Files::new(&listing, top, &|it| is_foreign(snapshot_path(top, it)));
         }
-        let names = plan.working_dir.iter().chain(&plan.alias).cloned().collect();
+        let names = plan.working_dir.iter().cloned().chain(plan.aliases()).collect();
         if let Some(dir) =
             plan.working_dir.as_ref().and_then(|it| Some(WorkingDir { dir: open(it)?, names }))
             && let Ok(listing) = list_artifacts(&dir, &plan.artifacts)

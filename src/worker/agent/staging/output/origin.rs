@@ -36,8 +36,7 @@ pub fn replace(dir: &AttemptDir, origin: &Origin) -> io::Result<()> {
 /// Returns the origin of the attempt's private working directory, whose output files are `output`.
 pub fn read(dir: &AttemptDir, plan: &Plan, given: &GivenFiles, output: &Listing) -> Origin {
     let origin = dir.read_record(FILE).unwrap_or_else(|| Origin {
-        path: plan.working_dir.as_deref().map(path_text).unwrap_or_default(),
-        is_verified: true,
+        path: plan.seen_dir().map(|it| path_text(it)).unwrap_or_default(),
         uploaded_at: (!given.given_at.is_zero()).then(|| SystemTime::UNIX_EPOCH + given.given_at),
         inputs: plan.inputs.clone(),
         ..Origin::default()

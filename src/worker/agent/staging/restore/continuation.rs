@@ -14,15 +14,14 @@ use super::{
 };
 use crate::agent::driver::path_text;
 use crate::agent::staging::output::{origin, shares::Shares};
-use crate::agent::staging::plan::{Directories, Plan};
-use crate::agent::staging::user::{self, io_error};
-use crate::data::{attempt_dir::given, earlier_path};
+use crate::agent::staging::plan::Plan;
+use crate::agent::staging::user::io_error;
+use crate::data::attempt_dir::given;
 use drigs_client::api::blob::ChunkStore;
 use drigs_client::blob::{
     self, Content, FileTimes, Layer, Limits, Origin, Tree,
     edits::{self, Edits, Versions},
 };
-use drigs_client::spawn_blocking;
 use drigs_core::model::{Assignment, Collect as _, Downloads, JobSpec};
 
 #[derive(Default)]
@@ -104,60 +103,25 @@ impl Continuation {
         Continuation { origin: Some(earlier.origin.clone()), ..Continuation::default() }
     }
 
-    /// Arranges that the job sees its directory at the earlier path. Returns a notice for the job's output if that is impossible.
-    pub async fn keep_path(
-        &self,
-        plan: &mut Plan,
-        directories: &mut Directories,
-        in_container: bool,
-    ) -> Option<String> {
-        let origin = self.origin.as_ref()?;
-        let (path, is_verified) = (PathBuf::from(&origin.path), origin.is_verified);
-        let own = plan.working_dir.clone().filter(|it| directories.is_private && *it != path)?;
-        let attempts = earlier_path::attempts_dir(&path)?.to_owned();
-        let cause = if in_container {
-            // The runtimes separate the parts of a mount option with these.
-            origin.path.contains([':', ',']).then(|| String::from("it has a `:` or a `,`"))
-        } else {
-            let (prepared, is_own) = (path.clone(), own.starts_with(&attempts));
-            let prepare = move || earlier_path::prepare(&prepared, is_verified || is_own);
-            let prepared = spawn_blocking(prepare).await.ok()?;
-            // The job's user is let into this worker's own data directory later.
-            let enter = move || {
-                user::open_dir(&attempts)
-                    .map(drop)
-                    .or_else(|it| if is_own { Ok(()) } else { Err(it) })
-            };
-            match prepared {
-                Ok(()) => {
-                    user::run(plan.account.as_ref(), enter).await.err().map(|it| it.to_string())
-                }
-                Err(error) => Some(error.to_string()),
-            }
-        };
-        if let Some(cause) = cause {
-            return Some(format!(
-                "the working directory was {} and is now {}, so absolute paths in the restored files are no longer valid; this worker cannot keep the path ({cause})",
-                path.display(),
-                own.display()
-            ));
-        }
-        plan.show_at(&path, directories);
-        None
+    /// Returns a notice for the job's output if its directory has another path than in the earlier attempt.
+    pub fn path_notice(&self, plan: &Plan) -> Option<String> {
+        let (earlier, own) = (&self.origin.as_ref()?.path, plan.seen_dir()?.display().to_string());
+        (!earlier.is_empty() && *earlier != own).then(|| format!(
+            "the working directory was {earlier} and is now {own}, so absolute paths in the restored files are no longer valid; only a worker that can create mounts, as root can, gives a project its own path"
+        ))
     }
 
     /// Gives the upload in the attempt's directory `draft` the times that they would have by hand: only the edits are newer
-    /// than the output files, and `submitted` orders the rest. Records the new origin there. `seen` is the path of the working directory,
-    /// which `is_earlier` if it comes from the old origin. Blocks.
+    /// than the output files, and `submitted` orders the rest. Records the new origin there. `seen` is the path of the working directory.
+    /// Blocks.
     pub fn date_upload(
         &self,
         draft: &Path,
-        (seen, is_earlier): (&Path, bool),
+        seen: &Path,
         inputs: Vec<String>,
         mut submitted: FileTimes,
     ) -> std::io::Result<()> {
-        let Some(Origin { is_verified, uploaded_at, edited, log_history, setup, removed, .. }) =
-            &self.origin
+        let Some(Origin { uploaded_at, edited, log_history, setup, removed, .. }) = &self.origin
         else {
             return Ok(());
         };
@@ -186,7 +150,6 @@ impl Continuation {
         let edited = edited.into_iter().map(|(path, at)| (path.into(), at)).collect();
         let origin = Origin {
             path: path_text(seen),
-            is_verified: *is_verified || !is_earlier,
             uploaded_at: Some(uploaded_at),
             edited,
             inputs,

@@ -52,7 +52,7 @@ impl Earlier {
             return None;
         }
         let (top, mut look, mut record) =
-            (WorkingDir::open(&dir.files(), None).ok()?, Look::new(), Record::read(&dir));
+            (WorkingDir::open(&dir.files(), Vec::new()).ok()?, Look::new(), Record::read(&dir));
         let listing = list_output(&top, &given).ok()?;
         let changed_at = listing.values().map(|it| it.changed.unsigned_abs()).max()?;
         look.add(Some(Path::new("")), top, listing);
@@ -85,7 +85,8 @@ impl Earlier {
         let old = self.dir()?;
         // If this attempt does not start, the next can no longer see what the job has done to the setup's files.
         origin::replace(&old, &self.origin)?;
-        origin::write(draft, &self.origin)?;
+        let path = plan.seen_dir().map(|it| it.display().to_string()).unwrap_or_default();
+        origin::write(draft, &Origin { path, ..self.origin.clone() })?;
         self.record.write(&AttemptDir::at(draft.to_owned()));
         GivenFiles::hand_over(&old, draft)?;
         if plan.replays(&self.origin) {

@@ -1,11 +1,11 @@
 //! Writes the files that were submitted with a job into its working directory.
 
-use std::{path::PathBuf, sync::Arc};
+use std::sync::Arc;
 
 use anyhow::Context as _;
 
 use super::{continuation::Continuation, write::restore};
-use crate::agent::staging::plan::{Directories, Plan};
+use crate::agent::staging::plan::Plan;
 use crate::agent::staging::{cache::Cache, draft::Draft, user::io_error};
 use crate::data::attempt_dir::given;
 use drigs_client::api::blob::ChunkStore;
@@ -24,7 +24,7 @@ pub async fn fetch(
     store: &Arc<dyn ChunkStore>,
     cache: Option<(&Arc<Cache>, &str)>,
     continuation: &Arc<Continuation>,
-    (plan, directories): (&Plan, &Directories),
+    plan: &Plan,
 ) -> anyhow::Result<()> {
     let own = draft.clone();
     if let Some(packed) = spec.files.as_ref().and_then(|files| files.packed.clone()) {
@@ -47,7 +47,7 @@ pub async fn fetch(
         None => FileTimes::default(),
     };
     let (continuation, draft, inputs) = (continuation.clone(), draft.clone(), plan.inputs.clone());
-    let earlier = directories.earlier_path.as_ref().map(PathBuf::from);
+    let seen = plan.seen_dir().cloned().unwrap_or_default();
     let date = move || {
         let mut limited = times.clone();
         if !limited.0.is_empty() {
@@ -55,8 +55,7 @@ pub async fn fetch(
             limited.limit_to(draft.path().metadata()?.modified()?);
             given::set_times(draft.path(), &|path| limited.0.get(path).copied())?;
         }
-        let seen = earlier.clone().unwrap_or_else(|| draft.target().files());
-        continuation.date_upload(draft.path(), (&seen, earlier.is_some()), inputs, times)
+        continuation.date_upload(draft.path(), &seen, inputs, times)
     };
     spawn_blocking(date).await?.context("cannot set the times of the job's files")
 }

@@ -75,8 +75,10 @@ impl Scanner {
         let path = plan.checkpoint_dir.clone().unwrap_or_default();
         if path.try_exists().map_err(io_error("open", &path))? {
             let seen = setup.location.as_ref().map(|it| PathBuf::from(&it.path));
-            let dir =
-                WorkingDir::open(&path, if plan.is_resumable { plan.alias.clone() } else { seen })?;
+            let dir = WorkingDir::open(
+                &path,
+                if plan.is_resumable { plan.aliases() } else { Vec::from_iter(seen) },
+            )?;
             let mut listing = list(&dir.dir, &[top.into()])?;
             // A node recognizes its given files only in the whole listing.
             let separate = |listing: &mut Listing| {
@@ -98,7 +100,7 @@ impl Scanner {
             plan.working_dir.as_ref().filter(|_| !plan.artifacts.is_empty() && !plan.is_resumable)
         {
             let (dir, prefix) =
-                (WorkingDir::open(path, plan.alias.clone())?, Path::new(SNAPSHOT_ARTIFACTS));
+                (WorkingDir::open(path, plan.aliases())?, Path::new(SNAPSHOT_ARTIFACTS));
             let (mut listing, inner) =
                 (list_artifacts(&dir, &plan.artifacts)?, plan.inner_checkpoint_dir(&dir));
             observed.deleted.extend(
@@ -112,7 +114,7 @@ impl Scanner {
         }
         if let Some(file) = setup.results_file.as_ref().filter(|it| it.with_file_name("").exists())
         {
-            let dir = WorkingDir::open(&file.with_file_name(""), None)?;
+            let dir = WorkingDir::open(&file.with_file_name(""), Vec::new())?;
             let mut listing = list(&dir.dir, &[history::FILE, results::FILE].map(PathBuf::from))?;
             listing.retain(|_, it| it.is_file());
             look.add(Some(SNAPSHOT_RESULTS.as_ref()), dir, listing);

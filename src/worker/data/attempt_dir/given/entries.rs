@@ -102,7 +102,8 @@ pub fn walk(
 ) -> bool {
     // For each directory's inode: its path, and whether it is marked.
     let (mut dirs, mut is_complete) = (BTreeMap::<u64, (Option<PathBuf>, bool)>::new(), true);
-    let walked = tree::walk(root, &mut |parent, name, stat| {
+    // While the job runs, `root` may be a link; see `project_dir::Method::Move`.
+    let walked = tree::walk(&root.join("."), &mut |parent, name, stat| {
         let above = fstat(parent).map_or(0, |it| it.st_ino);
         let (dir, is_marked) =
             dirs.entry(above).or_insert_with(|| (Some(PathBuf::new()), marked.contains(&above)));

@@ -10,16 +10,15 @@ use std::{
 
 use super::{inputs::Inputs, store::Store, tool::Tool};
 use crate::data::settings::setup::{Setup, UserVariables};
-use crate::shim::setup::key::{digest, hash};
+use crate::shim::setup::key::hash;
 use crate::shim::setup::{
     command::{cannot, notice},
     helper::Helper,
 };
 use crate::system::{clock::BootTime, env};
-use drigs_client::spec::list_key::{list, string, tuple};
-use drigs_core::model::{Collect as _, Environment, Millis, submit_context::Variables};
+use drigs_core::model::{Collect as _, Environment, Millis, exports, submit_context::Variables};
 
-/// For each package that was built from source, the [digests](Build::named_variables) of the variables of the job that built it.
+/// For each package that was built from source, the [digests](Build::dependency_variables) of the variables of the job that built it.
 pub type Built = BTreeMap<String, Variables>;
 
 /// The build of one environment. Relative paths are in the job's working directory, which is the current one.
@@ -35,8 +34,10 @@ pub struct Build<'a> {
     pub is_locked: bool,
     /// Set in a preparation, which only downloads.
     pub only_wheels: bool,
-    /// Whether the working directory is shown at the path of an earlier attempt.
-    pub has_earlier_path: bool,
+    /// Whether the working directory may have the files of an earlier attempt.
+    pub continues: bool,
+    /// The path at which the job sees its upload, which a build may record. One in the attempt's directory is relative to that.
+    pub project_path: Option<&'a Path>,
     /// The time after which packages are ignored, unless a lock file has them.
     pub cutoff: Option<String>,
     pub idle_timeout: Millis,
@@ -79,23 +80,34 @@ pub struct Outcome {
 }
 
 impl Build<'_> {
-    /// Returns a hash of the variables on which the project's own build depends: all but those that DRIGS sets.
+    /// Returns a hash of the path and the variables on which the project's own build depends.
     pub fn variables(&self) -> String {
-        let UserVariables { named, exported, secrets, sweep } = &self.setup.variables;
-        let is_counted = |name: &String| {
-            [named, exported, secrets, sweep].iter().any(|it| it.contains(name))
-                && !self.job_env[name].contains(env::TMPDIR_PREFIX)
-                || env::is_inherited(name) && name != env::TMPDIR
-        };
-        let counted = self.job_env.iter().filter(|it| is_counted(it.0));
-        digest(&list(counted.map(|(name, it)| tuple(&[string(name), string(it)]))))
+        hash(&(self.project_variables(), self.project_path.map(Path::as_os_str)))
     }
 
-    /// Returns a digest of each variable that the user has named.
-    pub fn named_variables(&self) -> Variables {
-        let UserVariables { named, secrets, sweep, .. } = &self.setup.variables;
-        let names = named.iter().chain(secrets).chain(sweep);
-        names.filter_map(|it| Some((it.clone(), hash(self.job_env.get(it)?)))).into_map()
+    /// Returns a digest of each variable on which the project's own build depends: all that it gets, but those that DRIGS sets.
+    pub fn project_variables(&self) -> Variables {
+        let UserVariables { named, exported, secrets, sweep, .. } = &self.setup.variables;
+        self.digests(&|name| {
+            [named, exported, secrets, sweep].iter().any(|it| it.contains(name))
+                || env::is_inherited(name) && name != env::TMPDIR
+        })
+    }
+
+    /// Returns a digest of each variable on which the build of a dependency depends.
+    pub fn dependency_variables(&self) -> Variables {
+        let UserVariables { named, exported, sweep, .. } = &self.setup.variables;
+        let is_exported =
+            |name: &str| exported.contains(name) && exports::is_listed(exports::FOR_BUILDS, name);
+        self.digests(&|name| (named.contains(name) || is_exported(name)) && !sweep.contains(name))
+    }
+
+    fn digests(&self, is_counted: &dyn Fn(&str) -> bool) -> Variables {
+        let counted = self
+            .job_env
+            .iter()
+            .filter(|(name, it)| is_counted(name) && !it.contains(env::TMPDIR_PREFIX));
+        counted.map(|(name, it)| (name.clone(), hash(it))).into_map()
     }
 
     /// Returns a hash of the GPUs, for which an extension is compiled.

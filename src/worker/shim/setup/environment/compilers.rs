@@ -21,10 +21,13 @@ use drigs_core::model::Collect as _;
 /// Sets the variables. `packages` is a hash of the installed packages. `is_private`: the working directory is the attempt's own.
 pub fn configure(build: &mut Build<'_>, slot: &Path, packages: &str, is_private: bool) {
     // A setup command may patch any source, and a resumed job may have other sources at the same path.
-    let job = (build.setup.command.is_some() || build.has_earlier_path).then_some(&build.job);
+    let job = (build.setup.command.is_some() || build.continues).then_some(&build.job);
     let dir =
         slot.join(hash(&(packages, installed::own_contents(&build.prefix()), build.gpus(), job)));
     build.set_default("TORCH_EXTENSIONS_DIR", dir.join("extensions").display());
+    if let Some(path) = build.project_path.filter(|it| it.is_absolute()) {
+        remove_extensions(&dir.join("extensions"), path);
+    }
     let has_numba = installed::sites(&build.prefix()).any(|it| it.join("numba").is_dir());
     // After an error, Numba writes beside the sources, as by hand.
     if has_numba && (!is_private || link_project(&dir.join("numba")).is_ok()) {
@@ -32,7 +35,17 @@ pub fn configure(build: &mut Build<'_>, slot: &Path, packages: &str, is_private:
     }
 }
 
-/// Numba names a directory by the path of its sources, which differs for each attempt. Makes those names lead to lasting ones.
+/// Deletes the extensions that were built from the project's files. Another upload may have had other sources with later times at `path`.
+fn remove_extensions(cache: &Path, path: &Path) {
+    let uses_project = |dir: &Path| {
+        let text = fs::read_to_string(dir.join("build.ninja")).unwrap_or_default();
+        path.parent().and_then(Path::to_str).is_some_and(|it| text.contains(it))
+    };
+    let all = children(cache).flat_map(|it| children(&it).chain([it.clone()]).collect::<Vec<_>>());
+    all.filter(|it| uses_project(it)).for_each(|it| _ = fs::remove_dir_all(it));
+}
+
+/// Numba names a directory by the path of its sources, which can differ for each attempt. Makes those names lead to lasting ones.
 fn link_project(cache: &Path) -> io::Result<()> {
     fs::create_dir_all(cache)?;
     children(cache).filter(|it| it.is_symlink()).try_for_each(fs::remove_file)?;

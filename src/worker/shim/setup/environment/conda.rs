@@ -90,7 +90,7 @@ fn add_variables(build: &mut Build<'_>) -> Vec<String> {
     env.retain(|name, _| name != "CONDA_PREFIX" && name != "CONDA_DEFAULT_ENV");
     let before = env.clone();
     env.insert(CONDA_PREFIX.to_owned(), build.dir.join("conda").display().to_string());
-    let warnings = crate::shim::activate::activate(&mut env);
+    let warnings = crate::shim::activate::activate(&mut env).unwrap_or_else(|error| vec![error]);
     build.added.extend(env.into_iter().filter(|(name, value)| before.get(name) != Some(value)));
     warnings
 }

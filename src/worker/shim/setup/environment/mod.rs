@@ -59,7 +59,7 @@ use crate::system::env::SHELL_PATH;
 use drigs_client::api::json::rfc3339;
 use drigs_client::spec::dependency_file::{self, Manifest};
 use drigs_core::model::{
-    Collect as _, DependencyFormat as Format, Environment, PackageManager,
+    DependencyFormat as Format, Environment, PackageManager,
     submit_context::{SCRIPT, Variables},
 };
 
@@ -87,6 +87,10 @@ pub fn build(
     let _ = helper.unmount();
     let began = BootTime::now();
     let mut visible = launch.env.clone();
+    for (name, workers) in &setup.variables.hidden {
+        visible.remove(name);
+        visible.extend(workers.clone().map(|it| (name.clone(), it)));
+    }
     visible.retain(|name, _| !(wanted.build_once && setup.variables.sweep.contains(name)));
     let built =
         begin(setup, wanted, file.as_deref().unwrap_or_default(), (launch, &visible), helper)
@@ -146,7 +150,12 @@ fn begin<'a>(
         file,
         is_locked: dependency_file::lock_of(here, file).is_some(),
         only_wheels,
-        has_earlier_path: launch.scratch.working_dir.is_some(),
+        continues: launch.dirs.as_ref().is_some_and(|it| it.logs.continues),
+        project_path: launch
+            .scratch
+            .project
+            .as_ref()
+            .map(|it| it.path.strip_prefix(setup.dir.with_file_name("")).unwrap_or(&it.path)),
         cutoff: wanted.resolve_at.map(|at| rfc3339(at.0)),
         idle_timeout: tool::idle_timeout(visible)?,
         program,
@@ -178,7 +187,7 @@ fn install(build: &mut Build<'_>, launch: &Launch) -> Result<(), SetupError> {
     let is_conda = format == Some(Format::CondaEnvironment);
     let missing = is_conda.then(|| conda_programs::micromamba(build)).and_then(Result::err);
     let prefix = if is_conda { build.dir.join("conda") } else { build.venv() };
-    let mut steps = Steps::new(build, prefix, launch.runs_in_its_files())?;
+    let mut steps = Steps::new(build, prefix, launch.runs_at_top())?;
     if format.is_none_or(|it| it.manager() == PackageManager::Uv) {
         uv::activate(build)?;
     }
@@ -295,10 +304,6 @@ fn finish(build: &mut Build<'_>, run_command: RunCommand<'_>) -> Result<(), Setu
         }
         _ => run_command(&build.added)?,
     }
-    wheels::compare_variables(
-        build,
-        &installed::packages(&build.prefix()).filter_map(|it| installed::name(&it)).into_set(),
-    );
     if let Some(main) = main {
         let view =
             wheels::view(build, &main, Layout::Uv { has_new_pages: false, has_builds: false })?;

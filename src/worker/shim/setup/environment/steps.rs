@@ -33,7 +33,7 @@ use drigs_client::spec::{
     dependency_file,
     list_key::{string, strings, tuple},
 };
-use drigs_core::model::Collect as _;
+use drigs_core::model::{Collect as _, submit_context::Variables};
 
 const KIND: &str = "environments";
 /// The directory of an entry that holds the prefix.
@@ -115,6 +115,9 @@ struct Record {
     located: Located,
     outputs: (Changes, Located),
     built: Built,
+    /// The digests of the variables on which it depends, to name those that cause another build.
+    #[serde(default)]
+    variables: Variables,
     undated: BTreeSet<String>,
     warnings: Vec<String>,
 }
@@ -332,6 +335,7 @@ impl Steps {
     fn is_valid(&mut self, build: &Build<'_>, record: &Record) -> bool {
         (if record.is_for_job { record.job == build.job } else { build.may_use(&record.job) })
             && record.gpus.as_ref().is_none_or(|it| *it == build.gpus())
+            && record.built.values().all(|it| *it == build.dependency_variables())
             && record.programs.iter().all(|(path, time)| time.is_some() && modified(path) == *time)
             && record.trace.as_ref().is_none_or(|(trace, variables)| {
                 *variables == build.variables()
@@ -407,8 +411,15 @@ impl Steps {
                 self.sources.as_mut().map(|it| (it.trace(&build.inputs.files), build.variables()));
             self.suggest_building_once(build, key);
         }
-        // At an earlier attempt's path, the build has a path that later attempts cannot replace.
-        let is_traceable = !has_run_project || self.sources.is_some() && !build.has_earlier_path;
+        if has_run_project || !record.built.is_empty() {
+            record.variables = if has_run_project {
+                build.project_variables()
+            } else {
+                build.dependency_variables()
+            };
+            name_changed_variables(build, key, &record.variables);
+        }
+        let is_traceable = !has_run_project || self.sources.is_some();
         let is_kept = self.state != State::Unsaved && is_traceable && !outcome.is_partial;
         let saved = is_kept
             .then(|| build.store.save(key, &mut |dir| self.save(build, dir, record.clone())));
@@ -447,7 +458,7 @@ impl Steps {
                 }
             };
             built.extend(
-                variables.or(is_built.then(|| build.named_variables())).map(|it| (name, it)),
+                variables.or(is_built.then(|| build.dependency_variables())).map(|it| (name, it)),
             );
         }
         build.built.borrow_mut().extend(built.clone());
@@ -552,6 +563,21 @@ impl Steps {
 
     fn clear(&self, build: &Build<'_>) -> Result<(), SetupError> {
         Ok(remove_tree(&self.prefix).map_err(|it| cannot("write to", &build.dir, &it))?)
+    }
+}
+
+/// Names the variables of `-e` in which `own` differs from all earlier builds of this step.
+fn name_changed_variables(build: &Build<'_>, key: &Key, own: &Variables) {
+    let earlier = build.store.list::<Record>(KIND, &key.group, Some(&key.name));
+    let differs =
+        |name: &&String| earlier.iter().all(|it| it.record.variables.get(*name) != own.get(*name));
+    let names =
+        Vec::from_iter(build.setup.variables.named.iter().filter(differs).map(String::as_str));
+    if !earlier.is_empty() && !names.is_empty() && !build.wanted.rebuild {
+        notice(&format!(
+            "built again, because of {}; builds depend on the variables of -e, so export those that they do not need",
+            names.join(", ")
+        ));
     }
 }
 

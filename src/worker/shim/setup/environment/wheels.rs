@@ -1,6 +1,6 @@
 //! Keeps the wheels that were built from the sources of dependencies in the [`store`](super::store).
 //!
-//! Such a wheel depends on its source, the packages and the GPUs. As with pip, other variables do not build it again.
+//! Such a wheel depends on its source, the packages, the GPUs and [some variables](Build::dependency_variables).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,7 +41,7 @@ pub fn with_cache<T>(
 ) -> Result<T, SetupError> {
     let view = view(build, main, layout)?;
     let group = hash(&(packages, build.gpus(), layout.tool()));
-    let key = Key { kind: KIND, name: group.clone(), group };
+    let key = Key { kind: KIND, name: hash(&(&group, build.dependency_variables())), group };
     let earlier = build.store.find(&key, &mut |it: &Record| build.may_use(&it.job));
     if let Some(entry) = &earlier {
         link_tree(&entry.dir.join(FILES), &view.dir, &|_| true)
@@ -54,10 +54,10 @@ pub fn with_cache<T>(
         Built::from_iter(wheels.iter().filter_map(|(path, it)| Some((package(path)?, it.clone()))));
     let found = find(&view).map_err(|it| cannot("read", &view.dir, &it))?;
     let new = Vec::from_iter(found.into_iter().filter(|it| !wheels.contains_key(it)));
-    built.extend(new.iter().filter_map(|it| Some((package(it)?, build.named_variables()))));
+    built.extend(new.iter().filter_map(|it| Some((package(it)?, build.dependency_variables()))));
     build.built.borrow_mut().extend(built);
     if !new.is_empty() {
-        wheels.extend(new.into_iter().map(|it| (it, build.named_variables())));
+        wheels.extend(new.into_iter().map(|it| (it, build.dependency_variables())));
         let saved = build.store.save(&key, &mut |dir| {
             link_tree(&view.dir, &dir.join(FILES), &|it| view.is_built(it))?;
             Ok(Record { job: build.job.clone(), wheels: wheels.clone() })
@@ -78,26 +78,6 @@ pub fn view<'a>(build: &Build<'_>, main: &Path, layout: Layout<'a>) -> Result<Vi
             .join(format!(".drigs-{}", file_name(&temporary))),
     };
     View::create(main, dir, layout).map_err(|error| cannot("write to", main, &error))
-}
-
-/// Says which of the `installed` packages an earlier job has built with other variables.
-pub fn compare_variables(build: &Build<'_>, installed: &BTreeSet<String>) {
-    let (own, mut packages, mut names) = (build.named_variables(), Vec::new(), BTreeSet::new());
-    for (package, earlier) in
-        build.built.borrow().iter().filter(|it| installed.contains(it.0) && *it.1 != own)
-    {
-        packages.push(package.clone());
-        names.extend(
-            own.keys().chain(earlier.keys()).filter(|it| own.get(*it) != earlier.get(*it)).cloned(),
-        );
-    }
-    if !packages.is_empty() {
-        notice(&format!(
-            "warning: {} was built from source with other values of {}; to build it with this job's, add --rebuild",
-            packages.join(", "),
-            Vec::from_iter(names).join(", ")
-        ));
-    }
 }
 
 pub fn warn_unsaved(error: &io::Error) {

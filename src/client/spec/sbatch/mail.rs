@@ -1,4 +1,4 @@
-//! Translates `sbatch` options into the flags of `drigs submit`, which give them their meaning in [`Mode::Drigs`](super::Mode).
+//! Translates `sbatch`'s mail options into the flags of `drigs submit`.
 
 use super::getopt::Setting;
 use super::table::Opt;
@@ -11,57 +11,20 @@ pub struct Translated {
     pub warnings: Vec<String>,
 }
 
-/// Returns `None` if no flag expresses the option with this value.
-pub fn translate(Setting { option, value }: &Setting) -> Option<Translated> {
-    let (mut translated, value) = (Translated::default(), value.as_str());
-    let is_list = value.contains([',', '[']);
+/// Other options than `--mail-type` and `--mail-user` give no flags.
+pub fn translate(Setting { option, value }: &Setting) -> Translated {
+    let mut translated = Translated::default();
     match option {
-        Opt::Exclude if value.is_empty() => {}
-        Opt::Time if ["0", "-1", "UNLIMITED", "INFINITE"].contains(&value) => {}
-        Opt::Array
-        | Opt::Begin
-        | Opt::Chdir
-        | Opt::CpusPerTask
-        | Opt::Dependency
-        | Opt::Exclude
-        | Opt::Export
-        | Opt::Gpus
-        | Opt::GpusPerNode
-        | Opt::JobName
-        | Opt::Mem
-        | Opt::Priority
-        | Opt::Time => translated.flag(&format!("--{}", option.name()), value),
-        Opt::Gres => value.split(',').for_each(|entry| translated.gres(entry)),
-        Opt::Hold => translated.flags.push(String::from("--hold")),
         Opt::MailType => translated.mail_type(value),
         Opt::MailUser => translated.mail_user(value),
-        Opt::NodeList if !is_list => translated.flag("--label", &format!("worker={value}")),
-        // Of a range such as `2-4`, the job gets the minimum.
-        Opt::Nodes => translated.flag("--nodes", value.split('-').next().unwrap_or(value)),
-        Opt::Partition if !is_list => translated.flag("--queue", value),
-        // The `B:` of `B:USR1@60` selects the recipient in Slurm.
-        Opt::Signal => {
-            translated.flag("--checkpoint-signal", value.rsplit(':').next().unwrap_or(value))
-        }
-        _ => return None,
+        _ => {}
     }
-    Some(translated)
+    translated
 }
 
 impl Translated {
     fn flag(&mut self, flag: &str, value: &str) {
         self.flags.push(format!("{flag}={value}"));
-    }
-
-    /// Translates `--gres=gpu:a100:2` into GPUs per node.
-    fn gres(&mut self, value: &str) {
-        match value.strip_prefix("gpu:") {
-            Some(gpus) => self.flag("--gpus-per-node", gpus),
-            None if value == "gpu" => self.flag("--gpus-per-node", "1"),
-            None => self.warnings.push(format!(
-                "`--gres={value}` is ignored: `gpu` is the only supported generic resource"
-            )),
-        }
     }
 
     /// Translates `--mail-type=BEGIN,END` into the events of `--notify`.
