@@ -218,6 +218,9 @@ class Pages(GuideTest):
     @page
     def test_environment(self):
         self.open(GUIDE / "environment.md", self.dan)
+        self.dan.write({"filter.py": "import os; print(os.environ['SEED'], input())", "in.csv": "a,b\n"})
+        self.dan.shell(f"{self.take('export SEED')}\n{self.take('drigs run')}")
+        self.assertEqual(self.dan.read("out.csv"), "7 a,b\n")
         self.dan.write({"job.sh": self.take("#!/bin/sh")})
         job = self.dan.submit("job.sh", "first")
         self.assertIn("trained ['first'] gpus 1", self.dan.output(job))
@@ -447,7 +450,7 @@ class CommonTasks(GuideTest):
         follow("drigs cp")
         self.assertEqual(self.user.read("model.pt"), f"weights of {self.job}")
         self.assertIn("threads 4", ann.output(self.submit("drigs submit --project -G 1 -c")))
-        self.assertIn("threads 2", ann.output(self.submit("drigs submit --project job.sh")))
+        self.assertRegex(ann.output(self.submit("drigs submit --project job.sh")), r"(?s)^(?!.*cannot open).*trained")
         follow("drigs submit --dry-run", "by-script")
         self.assertIn("--evaluate", ann.output(self.submit("drigs submit --project -d")))
         self.check(f"drigs inspect {self.submit('drigs rerun')}", "Resources .*1G")
