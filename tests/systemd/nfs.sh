@@ -121,7 +121,7 @@ copy_is_not_recognized() {
         [ $place = disk ] || on m2 mount -t nfs -o vers=3,nolock,nosharecache "$(server_address m2):$exported/home/ann/copy" /opt/project
         job=$(submit_at m1 /opt/project "-G 1 -a 0-1 -- sh -c 'sleep 5; grep new version'")
         grep -e '--files \.' warnings
-        grep -e --chdir warnings
+        grep -e --empty-dir warnings
         ran_on "$job" m1
     done
 }

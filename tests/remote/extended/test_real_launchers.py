@@ -65,9 +65,9 @@ class RealLaunchers(ClusterTest):
     def test_standalone_torchrun_still_runs_on_each_node(self):
         self.check(self.run_job("torchrun --standalone --local-addr 127.0.0.1 train.py torch"), 1, runs=2)
 
-    def test_a_launcher_that_a_program_starts_is_noticed(self):
-        (self.dir / "start.py").write_text("import os\nos.system('torchrun --no-python sh -c \"python train.py torch; sleep 20\"')\n")
-        self.check(self.run_job("python start.py"), 1, runs=2)
+    def test_a_torchrun_that_a_program_starts_forms_one_group(self):
+        (self.dir / "start.py").write_text("import os\nos.system('torchrun train.py torch')\n")
+        self.check(self.run_job("python start.py"), 2)
 
     # huggingface/accelerate#3414
     def test_accelerate_with_several_ranks_on_a_node(self):
