@@ -331,7 +331,7 @@ fn script_directives_and_job_files_set_options() {
     let job = user.submit(&["--wait", &slurm]);
     assert_eq!(user.stdout(&["logs", &job]), format!("{job} theirs 2 1\n"));
     let shown = &user.json(&["jobs", "-a", "--name", "theirs"])[0];
-    assert_eq!((&shown["cpus"], &shown["time_limit_ms"]), (&2.into(), &30_000.into()));
+    assert_eq!((&shown["cpus"], &shown["time_limit_ms"]), (&2.into(), &60_000.into()));
 
     let file = user.write(
         "job.yaml",

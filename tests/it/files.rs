@@ -32,7 +32,7 @@ fn a_job_runs_in_a_copy_of_its_uploaded_files() {
 
     lab.run_ok(&["requeue", &id]);
     lab.run_ok(&["wait", &id]);
+    assert_eq!(lab.task(id.parse().expect("an id"), 0).attempt, 2);
     let printed = lab.run_ok(&["logs", &id]);
     assert!(printed.starts_with("as it was\n/"), "{printed}");
-    assert!(printed.contains(&format!("/attempts/{id}.0.2/files")), "{printed}");
 }

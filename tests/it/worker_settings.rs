@@ -44,9 +44,6 @@ fn jobs_run_as_their_submitter_but_not_as_root() {
     }
     let custom = CustomWorker::start(&[("--run-as", "same-name")]);
     let lab = &custom.lab;
-    // The job's user must reach its empty directory, which is below the data directory.
-    let public = <std::fs::Permissions as std::os::unix::fs::PermissionsExt>::from_mode(0o755);
-    std::fs::set_permissions(lab.dir.path(), public).unwrap();
     let whoami =
         || CustomWorker::job("whoami", "id -un; echo ~; touch a; echo $USER $DRIGS_JOB_USER");
     let job = lab.submit_as("daemon", whoami());

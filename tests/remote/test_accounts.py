@@ -111,7 +111,7 @@ class Accounts(ClusterTest):
         worker = self.machine(f"useradd -l -u {ANN} other 2>/dev/null")
         second = self.job(worker, "ann", "id -u")
         self.assertNotEqual(second, str(ANN))
-        self.restart(worker, "userdel other; userdel drigs-ann")
+        self.restart(worker, "userdel -f other; userdel drigs-ann")
         self.assertEqual(self.job(worker, "ann", "id -u"), second)
         self.restart(worker, f"userdel drigs-ann; useradd -l -u {second} other 2>/dev/null")
         self.assertIn("now belongs to `other`", self.job(worker, "ann", "true", check=False))

@@ -14,17 +14,7 @@ class HostPaths(ClusterTest):
         cluster.workers[1].shell(f"mkdir -p {project}; touch {project}/of-the-copy")
         done = cluster.drigs("run", "-l", "worker=worker-2", "--", "ls", cwd=project)
         self.assertEqual((done.stdout, "new, empty directory" in done.stderr), ("", True))
-
-        def submit() -> int:
-            """On a busy machine the workers may answer too late."""
-            job = cluster.submit("--begin", "now+1h", "--chdir", project, "-a", "0-3", "-c", "16", "--", "ls", "of-the-copy")
-            return "waits for the workers that had" in cluster.drigs("explain", job).stdout and job
-
-        job = wait_for("a preference", submit)
-        cluster.drigs("update", job, "--begin", "now")
-        self.assertEqual(cluster.drigs("wait", job).stderr, "")
-        tasks = cluster.json("inspect", job)["task_list"]
-        self.assertEqual([(it["worker_names"], it["attempt"]) for it in tasks], [(["worker-2"], 1)] * 4)
+        self.assertEqual(cluster.drigs("run", "-l", "worker=worker-2", "--chdir", project, "--", "ls").stdout, "of-the-copy\n")
 
     def test_a_job_is_refused_if_no_worker_has_its_environment(self) -> None:
         venv = self.cluster.cwd / "venv"

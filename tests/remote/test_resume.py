@@ -77,7 +77,7 @@ class Resume(ProjectTest):
     def test_without_a_checkpoint_nothing_starts(self):
         deleted = self.train()
         self.cluster.drigs("storage", "delete", deleted)
-        plain, shared = (self.cluster.submit("--hold", "--chdir=/", *it, "--", "true") for it in ([], ["--checkpoint-dir", "/shared/a"]))
+        plain, shared = (self.cluster.submit("--hold", *it, "--", "true", cwd="/") for it in ([], ["--checkpoint-dir", "/shared/a"]))
         for job, remedy in (deleted, "leave out --resume"), (plain, "has not started"), (shared, "--checkpoint-dir /shared/a"):
             self.assertIn(remedy, self.cluster.error("rerun", job, "--resume", "--files", "."))
         self.assertNotIn("checkpoint", self.cluster.drigs("rerun", plain, "--dry-run").stderr)

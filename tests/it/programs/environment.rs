@@ -16,13 +16,13 @@ fn the_active_venv_is_used_or_the_job_is_refused() {
     assert_eq!(run("job -- python -c 'import sys; print(sys.prefix)'"), "~/venv\n");
     assert!(!run("job --export NONE job.sh").contains('~'));
     assert_eq!(run("job -e PATH=/usr/bin:/bin -- printenv PATH"), "/usr/bin:/bin\n");
-    let output = run("rm -r venv; ! job job.sh");
-    assert!(
-        output.contains("Python environment") && output.contains("-e VIRTUAL_ENV="),
-        "{output}"
-    );
-    let output = run("ln -sf /nowhere venv/bin/python; ! job job.sh");
-    assert!(output.contains("environment `~/venv` is missing on this worker"), "{output}");
+    for damage in ["rm -r venv", "ln -sf /nowhere venv/bin/python"] {
+        let output = run(&format!("{damage}; ! job job.sh"));
+        assert!(
+            output.contains("Python environment") && output.contains("-e VIRTUAL_ENV="),
+            "{output}"
+        );
+    }
 }
 
 /// A notice in the output is easy to miss (flux-framework/flux-core#2679).

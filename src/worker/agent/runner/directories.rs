@@ -104,7 +104,10 @@ impl Directories {
     pub fn localize(&self, assignment: &Assignment) -> Assignment {
         let mut assignment = assignment.clone();
         if self.is_missing(&assignment) {
-            Arc::make_mut(&mut assignment.spec).leave_directory();
+            let spec = Arc::make_mut(&mut assignment.spec);
+            spec.leave_directory();
+            // The job's account may be unable to reach the data directory.
+            spec.record_project_path(&assignment.attempt.task.job.to_string());
         }
         assignment
     }
