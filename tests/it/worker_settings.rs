@@ -44,11 +44,15 @@ fn jobs_run_as_their_submitter_but_not_as_root() {
     }
     let custom = CustomWorker::start(&[("--run-as", "same-name")]);
     let lab = &custom.lab;
-    let whoami =
-        || CustomWorker::job("whoami", "id -un; echo ~; touch a; echo $USER $DRIGS_JOB_USER");
+    // The job gets an empty directory, although its account cannot enter the lab's.
+    let whoami = || JobSpec {
+        env: [(String::from("DRIGS_SUBMIT_DIR"), String::from("/no/where"))].into(),
+        ..CustomWorker::job("whoami", "id -un; echo ~; touch a; echo $USER $DRIGS_JOB_USER")
+    };
     let job = lab.submit_as("daemon", whoami());
     lab.wait_for_state(job, TaskState::Completed);
-    assert_eq!(lab.run_ok(&["logs", &job.to_string()]), "daemon\n/usr/sbin\ndaemon daemon\n");
+    let log = lab.run_ok(&["logs", &job.to_string()]);
+    assert!(log.ends_with("daemon\n/usr/sbin\ndaemon daemon\n"), "{log}");
 
     for (user, why) in [
         ("root", "owned does not run jobs as `root`"),
