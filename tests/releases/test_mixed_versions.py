@@ -18,7 +18,7 @@ def upgrade(daemon):
 
 class MixedCluster(ClusterTest):
     def check_shell(self):
-        terminal = Terminal(self.cluster, "shell")
+        terminal = Terminal(self.cluster, "shell", "--chdir", "/")
         terminal.expect("# ")
         self.assertEqual(terminal.evaluate("$(cat /proc/$PPID/comm)"), "drigs-exec")
         terminal.type("exit 5\n")
@@ -60,7 +60,7 @@ class OldWorker(MixedCluster):
         cluster.drigs("settings", "set", "--protection", "true")
         script = """echo $DRIGS_ATTEMPT >>log; touch $TMPDIR/mark; echo weights >$DRIGS_CHECKPOINT_DIR/step-$DRIGS_ATTEMPT.bin
             [ $DRIGS_ATTEMPT != 1 ] || sleep 600"""
-        job = cluster.submit("--checkpoint-sync", "--artifacts", "log", "--", "sh", "-c", script)
+        job = cluster.submit("--checkpoint-sync", "--artifacts", "log", "--", "sh", "-c", script, env={"DRIGS_LAPTOP": "1"})
         wait_for("the snapshot", lambda: "step-1.bin" in cluster.drigs("artifacts", "--checkpoint", job, check=False).stdout)
         upgrade(old)
         wait_for("the new agent", lambda: cluster.drigs("exec", job, "true", check=False).returncode == 0)
@@ -70,15 +70,26 @@ class OldWorker(MixedCluster):
         self.assertEqual(cluster.drigs("cp", f"{job}:log", "-").stdout, "1\n2\n")
 
 
+class EmptyDirectory(ClusterTest):
+    options = {"controllers": 1, "workers": 0}
+
+    def test_a_job_waits_instead_of_running_in_an_old_workers_home(self):
+        old = self.cluster.add_worker(program=OLD_DRIGS)
+        job = self.cluster.submit("--empty-dir", "--", "true")
+        wait_for("the reason", lambda: "need a DRIGS upgrade" in self.cluster.drigs("explain", job).stdout)
+        upgrade(old)
+        self.cluster.wait_for_state(job, "COMPLETED")
+
+
 class Checkpoints(ClusterTest):
     options = {"controllers": 1, "workers": 0}
 
-    def test_checkpoints_move_between_old_and_new_workers(self):
+    def test_a_checkpoint_moves_from_an_old_worker_to_a_new_one(self):
         cluster = self.cluster
         script = """cd $DRIGS_CHECKPOINT_DIR; [ $DRIGS_ATTEMPT = 1 ] || cat $DRIGS_RESTORE_CHECKPOINT/model latest
             mkdir step-$DRIGS_ATTEMPT; echo model $DRIGS_ATTEMPT >step-$DRIGS_ATTEMPT/model; echo step-$DRIGS_ATTEMPT >latest; sleep 600"""
-        job = cluster.submit("--checkpoint-sync", "-l", "role=trainer", "--", "sh", "-c", script)
-        for step, program in enumerate([OLD_DRIGS, DRIGS, OLD_DRIGS], start=1):
+        job = cluster.submit("--checkpoint-sync", "-l", "role=trainer", "--chdir", "/", "--", "sh", "-c", script)
+        for step, program in enumerate([OLD_DRIGS, DRIGS, DRIGS], start=1):
             worker = cluster.add_worker(["--label", "role=trainer"], program=program)
             name = f"step-{step}/model"
             wait_for(name, lambda name=name: name in str(cluster.json("artifacts", "--checkpoint", job)))
@@ -142,7 +153,7 @@ class RunLease(FailoverTest):
         cluster = self.start(workers=1, controllers=1, controller_program=controller_program)
         cluster.add_worker(program=worker_program)
         cluster.drigs("worker", "drain", "worker-1")
-        job, worker = self.submit_ticker()
+        job, worker = self.submit_ticker("--chdir", "/")
         cluster.drigs("worker", "resume", "worker-1")
         return job, worker
 

@@ -175,7 +175,9 @@ class WorkerStages(unittest.TestCase):
         script = f"""{self.record(name)}; echo {name} begins; {middle}
             cat {source or f"{stem}.data"} >out; cat {stem}.json >$DRIGS_RESULTS_FILE; echo {name} ends; exit {code or 0}"""
         # The priority puts the job ahead of the array's waiting tasks.
-        self.jobs[name] = self.cluster.submit("--name", name, "--priority", 5, "--artifacts", "out", *flags, "--", "sh", "-c", script)
+        flags = "--name", name, "--priority", 5, "--artifacts", "out", *flags
+        # A job from a directory that no worker has would wait for an upgraded worker. One from a laptop names no directory.
+        self.jobs[name] = self.cluster.submit(*flags, "--", "sh", "-c", script, env={"DRIGS_LAPTOP": "1"})
         return self.jobs[name]
 
     def reach(self, name, condition, *phrases):
