@@ -1,5 +1,6 @@
 """`drigs rerun --resume` continues each task where the original stopped, and changes nothing of the original."""
 
+from drigs_testing import wait_for
 from project_helpers import ProjectTest, on, sh, until_exists
 
 # Makes one step, and then exits with $CODE.
@@ -36,9 +37,11 @@ class Resume(ProjectTest):
         self.write({"train.sh": TRAIN.replace("exit", "#")})
         fixed = self.resume(crashed, "--files", ".", *on(self.second))
         self.assertEqual(self.got(fixed), ["2, 1 2, 2"])
-        longer = self.resume(fixed, "--hold", "-e", "by=5", *on(self.first))
+        longer = self.resume(fixed, "--begin", "now+1h", "-e", "by=5", *on(self.first))
+        # Until the job has its own references, it waits for the output files instead.
+        wait_for("the job to get its files", lambda: "for the begin time" in self.cluster.drigs("explain", longer).stdout)
         self.cluster.drigs("storage", "delete", fixed)
-        self.cluster.drigs("release", longer)
+        self.cluster.drigs("update", longer, "--begin", "now")
         self.assertEqual(self.got(longer), ["7, 1 2 7, 3"])
         self.assertEqual(self.path(longer), self.path(crashed))
         self.assertEqual(self.cluster.drigs("cp", "--checkpoint", f"{crashed}:last.ckpt", "-").stdout, "1\n")
