@@ -36,6 +36,7 @@ class Launchers(ClusterTest):
     def test_torchrun_learns_the_nodes_and_with_the_flag_the_ranks(self):
         for node, env in enumerate(self.variables("-G", 4)):
             self.assertEqual([env[it] for it in ("NODE_RANK", "PET_NODE_RANK", "PET_NNODES")], [str(node), str(node), "2"])
+            self.assertEqual(env.get("PET_RDZV_CONF"), ["is_host=1", None][node])
             self.assertEqual([name for name in env if name in ("PET_NPROC_PER_NODE", "RANK")], [])
         nodes = self.variables("-G", 4, *ASK, "-e", "PET_MASTER_PORT=1")
         self.assertEqual({env["PET_LOCAL_ADDR"] for env in nodes}, {it.host for it in self.cluster.workers})

@@ -41,4 +41,4 @@ class EditableInstalls(ClusterTest):
                 (remedy,) = re.findall(r"is an editable install.*add -e (PYTHONPATH=\S+)", warning)
                 done = self.cluster.drigs("run", "-e", remedy, *command, cwd=project)
                 self.assertNotIn("editable", done.stderr)
-                self.assertRegex(done.stdout, f"/attempts/.*/{name}/__init__.py")
+                self.assertRegex(done.stdout, f"^/run/drigs-projects/.*/{name}/__init__.py")

@@ -53,7 +53,7 @@ class RealLaunchers(ClusterTest):
     def check(self, output, size, runs=1):
         expected = [f"rank {rank} of {size}: {sum(range(size))}" for rank in range(size)] * runs
         self.assertEqual(sorted(re.findall(r"rank \d+ of \d+: \d+", output)), sorted(expected), output)
-        self.assertEqual("would train separately" in output, runs > 1, output)
+        self.assertEqual("from training together" in output, runs > 1, output)
 
     def test_torchrun(self):
         self.check(self.run_job("torchrun --nproc_per_node 2 --master_port 29501 train.py torch", *ASK), 4)
@@ -63,7 +63,10 @@ class RealLaunchers(ClusterTest):
         self.check(self.run_job(f"torchrun {C10D} $MASTER_ADDR:29400 train.py torch", *ASK), 2)
 
     def test_standalone_torchrun_still_runs_on_each_node(self):
-        self.check(self.run_job("torchrun --standalone --local-addr 127.0.0.1 train.py torch"), 1, runs=2)
+        self.check(self.run_job("torchrun --standalone --nnodes 1 --local-addr 127.0.0.1 train.py torch"), 1, runs=2)
+
+    def test_a_plain_torchrun_with_c10d_forms_one_group(self):
+        self.check(self.run_job(f"torchrun {C10D} $MASTER_ADDR:29400 train.py torch"), 2)
 
     def test_a_torchrun_that_a_program_starts_forms_one_group(self):
         (self.dir / "start.py").write_text("import os\nos.system('torchrun train.py torch')\n")

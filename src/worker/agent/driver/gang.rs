@@ -132,9 +132,12 @@ impl Gang {
             ("PET_MASTER_PORT", port.to_string()),
             // This overrides `--master-port`. Accelerate always passes one, 29500 by default, at which two jobs would meet.
             ("PET_RDZV_ENDPOINT", format!("{host}:{port}")),
-            // c10d otherwise compares the endpoint with the host name's address, which may be 127.0.1.1 (pytorch/pytorch#73656).
-            ("PET_RDZV_CONF", format!("is_host={}", u8::from(self.node == 0))),
         ];
+        // c10d otherwise compares the endpoint with the host name's address, which may be 127.0.1.1 (pytorch/pytorch#73656).
+        // A plain job may run `torchrun --standalone` on each node, which `is_host=0` would leave without a store.
+        if self.node == 0 || self.start == Start::Launcher {
+            env.push(("PET_RDZV_CONF", format!("is_host={}", u8::from(self.node == 0))));
+        }
         // c10d otherwise tells the other nodes this host's name, which they may not know (pytorch/pytorch#150532).
         env.extend(self.own_address.map(|own| ("PET_LOCAL_ADDR", own.to_string())));
         env.into_iter().map(env_var).collect()
