@@ -237,7 +237,8 @@ async fn stop_agent(layout: &Layout) -> anyhow::Result<File> {
         for entry in fs::read_dir("/proc")?.flatten() {
             let pid = entry.file_name().to_str().and_then(|it| Pid::from_raw(it.parse().ok()?));
             let is_agent =
-                fs::read(entry.path().join("cmdline")).is_ok_and(|it| it.ends_with(&arguments));
+                drigs_client::proc::read_memory_file(entry.file_name().display(), "cmdline")
+                    .is_ok_and(|it| it.ends_with(&arguments));
             if let Some(pid) = pid.filter(|_| is_agent && has_lock_open(&entry.path(), layout)) {
                 // It may have ended meanwhile.
                 let _ = kill_process(pid, signal);

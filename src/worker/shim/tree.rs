@@ -71,9 +71,9 @@ pub fn signal_group_exactly(main: Process, signal: Signal) {
 /// Such a parent passes every signal on. It must get none, or the command would get two, or one that it does not handle.
 pub fn apptainer_command(parent: Process) -> Option<(Process, Vec<Stat>)> {
     let is_apptainer = |process: Process| {
-        let read = |name| std::fs::read(process.proc_dir().join(name)).unwrap_or_default();
-        // Reading a command line waits for the process's memory lock.
-        read("comm") == b"starter\n" && read("cmdline").starts_with(b"Apptainer runtime parent")
+        let line = || drigs_client::proc::read_memory_file(process.pid, "cmdline");
+        std::fs::read(process.proc_dir().join("comm")).is_ok_and(|it| it == b"starter\n")
+            && line().is_ok_and(|it| it.starts_with(b"Apptainer runtime parent"))
     };
     let all = is_apptainer(parent).then(Stat::read_all)?;
     let children = all.iter().filter(|it| it.parent == parent.pid && !it.zombie);

@@ -24,6 +24,9 @@ pub struct Process {
     pub start: u64,
 }
 
+/// The variables with which a process has started, each ended by a zero byte.
+pub(crate) struct Environment(pub Vec<u8>);
+
 /// Selected fields of `/proc/<pid>/stat`.
 #[derive(Clone, Copy, Debug)]
 pub struct Stat {
@@ -146,10 +149,27 @@ impl Process {
         proc::thread_stat(self.pid, thread).map(Stat::select)
     }
 
-    /// Whether the process started with `entry` (`NAME=value`) in its environment. Returns `false` if access is denied.
+    /// # Errors
+    /// See [`proc::read_memory_file`].
+    pub(crate) fn environment(self) -> io::Result<Environment> {
+        proc::read_memory_file(self.pid, "environ").map(Environment)
+    }
+
+    /// Whether the process started with `entry` (`NAME=value`) in its environment. Returns `false` if that cannot be read.
     pub fn has_in_environment(self, entry: &str) -> bool {
-        let Ok(environment) = fs::read(self.proc_dir().join("environ")) else { return false };
-        environment.split(|byte| *byte == 0).any(|found| found == entry.as_bytes())
+        self.environment().is_ok_and(|it| it.entries().any(|found| found == entry.as_bytes()))
+    }
+}
+
+impl Environment {
+    pub fn get(&self, name: &str) -> Option<&str> {
+        let value =
+            self.entries().find_map(|it| it.strip_prefix(name.as_bytes())?.strip_prefix(b"="));
+        str::from_utf8(value?).ok()
+    }
+
+    fn entries(&self) -> impl Iterator<Item = &[u8]> {
+        self.0.split(|byte| *byte == 0)
     }
 }
 

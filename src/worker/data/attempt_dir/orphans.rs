@@ -62,10 +62,10 @@ pub fn any(prepared: &Prepared) -> bool {
 /// Returns the supervising processes (shims) of all attempts in the worker data directory `root`, even if it was deleted.
 pub fn shims_of(root: &Path) -> Vec<Process> {
     let is_for = |process: &Process| {
-        let dir = process.proc_dir();
-        let args = fs::read(dir.join("cmdline")).unwrap_or_default();
+        let args =
+            || drigs_client::proc::read_memory_file(process.pid, "cmdline").unwrap_or_default();
         process.is_shim()
-            && args.split(|byte| *byte == 0).any(|arg| arg == root.as_os_str().as_bytes())
+            && args().split(|byte| *byte == 0).any(|arg| arg == root.as_os_str().as_bytes())
     };
     let all = Stat::read_all().into_iter().filter(|stat| !stat.zombie).map(|stat| stat.process);
     all.filter(|process| has_job_uid(*process)).filter(is_for).collect()

@@ -3,6 +3,8 @@
 //! These functions allocate, so they must not run in `pre_exec`. They replace what is not UTF-8, which the parsers would reject: the
 //! kernel cuts a process's name after 15 bytes, even within a character.
 
+mod memory_files;
+
 use std::{
     collections::HashMap,
     fmt::Display,
@@ -19,6 +21,8 @@ pub use procfs_core::{
     ProcessCGroup,
     process::{Io, LimitValue, Limits, MountInfo, Stat, Status},
 };
+
+pub use self::memory_files::{read_memory_file, reading_cpu_time};
 
 /// Returns the ids of all visible processes.
 pub fn pids() -> impl Iterator<Item = i32> {
@@ -63,12 +67,14 @@ pub fn cgroups(pid: impl Display) -> Vec<ProcessCGroup> {
 
 /// Returns the sizes in `smaps_rollup` in bytes, by names such as `Pss`. The kernel is slow to compute them.
 pub fn memory_totals(pid: impl Display) -> Option<HashMap<String, u64>> {
-    Some(parse::<MemoryMaps>(&pid, "smaps_rollup").ok()?.0.pop()?.extension.map)
+    let text = read_memory_file(pid, "smaps_rollup").ok()?;
+    Some(MemoryMaps::from_read(&text[..]).ok()?.0.pop()?.extension.map)
 }
 
-/// Returns the entries of `cmdline` or `environ`.
+/// Returns the entries of `cmdline` or `environ`; see [`read_memory_file`].
 pub fn strings(pid: impl Display, file: &str) -> Option<Vec<String>> {
-    Some(read_text(&path(&pid, file)).ok()?.split_terminator('\0').map(String::from).collect())
+    let bytes = read_memory_file(pid, file).ok()?;
+    Some(String::from_utf8_lossy(&bytes).split_terminator('\0').map(String::from).collect())
 }
 
 /// Returns the file of each mapping of this process. The parser panics on a name such as `/SYSV`, so it must not get a job's mappings.
