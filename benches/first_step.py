@@ -23,8 +23,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/support"))
 from drigs_testing import DRIGS, Lab
 
 TRANSFORMERS = ["torch", "transformers"]
-PACKAGES = {"transformers": TRANSFORMERS, "compile": TRANSFORMERS, "numba": ["numba"], "cython": ["numpy"], "sweep": ["torch", "numpy"]}
-WORKS = ["transformers", "conda", "cython", "numba", "sweep"]
+PACKAGES = {"transformers": TRANSFORMERS, "compile": TRANSFORMERS, "cython": ["numpy"], "sweep": ["torch", "numpy"]}
+WORKS = ["transformers", "conda", "cython", "sweep"]
 CONDA_FILE = "channels: [conda-forge]\ndependencies: [python=3.11, scikit-learn, pip, pip: [tqdm]]\n"
 EXTENSION = {
     "setup.py": "import setuptools, Cython.Build\nsetuptools.setup(py_modules=[], ext_modules=Cython.Build.cythonize('kernel.pyx'))\n",

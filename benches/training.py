@@ -29,17 +29,6 @@ def with_torch(kind: str) -> Step:
     return step
 
 
-def descend(weight: float) -> float:
-    for step in range(1000):
-        weight -= 0.1 * weight / (1 + step)
-    return weight
-
-
-def with_numba() -> Step:
-    compiled = importlib.import_module("numba").njit(cache=True)(descend)
-    return lambda: compiled(1.0)
-
-
 def with_cython() -> Step:
     kernel, numpy = importlib.import_module("kernel"), importlib.import_module("numpy")
     return lambda: kernel.scale(numpy.ones(64).sum())
@@ -56,7 +45,7 @@ def with_sklearn() -> Step:
 def main(kind: str) -> None:
     if kind == "sweep":
         with_cython()()
-    others = {"sklearn": with_sklearn, "numba": with_numba, "cython": with_cython}
+    others = {"sklearn": with_sklearn, "cython": with_cython}
     step = others[kind]() if kind in others else with_torch(kind)
     step()
     print(f"first step {time.time()}")

@@ -1,4 +1,4 @@
-"""What Numba has compiled for one job serves another only if the result is the same. Needs PyPI."""
+"""Numba compiles in each job as in a fresh checkout, so no job gets another's constants. Needs PyPI."""
 
 import os
 import tempfile
@@ -34,14 +34,8 @@ class Numba(unittest.TestCase):
         self.lab.drigs("wait", job, timeout=600)
         return self.lab.drigs("logs", job).stdout.split("got ")[-1].strip()
 
-    def test_a_function_is_compiled_again_only_if_what_it_uses_differs(self):
+    def test_each_job_compiles_its_own_values(self):
         files = {"kernels.py": KERNELS, "train.py": TRAIN, "helper.py": HELPER, "settings.py": "VALUE = 1", "table.txt": "1"}
         self.assertEqual(self.got({**files, "requirements.txt": "numba"}), "1 1 1 1 1 1 compiled")
-        self.assertEqual(self.got({"train.py": f"{TRAIN}# edited"}), "1 1 1 1 1 1 reused")
-        self.assertEqual(self.got({"kernels.py": KERNELS.replace("return 1", "return 2")}), "2 1 1 1 1 1 compiled")
-        self.assertEqual(self.got({"settings.py": "VALUE = 2"}), "2 2 1 1 1 1 compiled")
-        self.assertEqual(self.got({"helper.py": HELPER.replace("1", "2")}), "2 2 2 1 1 1 compiled")
-        self.assertEqual(self.got({}, variable=2), "2 2 2 2 1 1 compiled")
-        self.assertEqual(self.got({"table.txt": "2"}), "2 2 2 1 2 1 compiled")
-        self.assertEqual(self.got({}, mode=2), "2 2 2 1 2 2 compiled")
-        self.assertEqual(self.got({**files, "kernels.py": KERNELS.replace("return 1", "return 2")}), "2 1 1 1 1 1 reused")
+        self.assertEqual(self.got({"settings.py": "VALUE = 2"}), "1 2 1 1 1 1 compiled")
+        self.assertEqual(self.got({}, variable=2), "1 2 1 2 1 1 compiled")

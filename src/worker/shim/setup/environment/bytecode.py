@@ -24,8 +24,6 @@ def install(cache: str) -> None:
 
     def get_code(loader: SourceFileLoader, fullname: str) -> CodeType | None:
         path = loader.get_filename(fullname)
-        if fullname.startswith("numba."):
-            __import__("_drigs_numba_keys").install()
         # Import hooks, such as those of type checkers, make other code of the same source.
         is_plain = type(loader) is SourceFileLoader and getattr(loader.source_to_code, "__func__", None) is compile_source
         if not is_plain or getattr(sys, "pycache_prefix", None) or os.access(cache_from_source(path), os.F_OK):

@@ -1,14 +1,11 @@
-//! Makes an environment's Python keep its bytecode in the user's cache; see `bytecode.py`, which also loads `numba_keys.py`.
+//! Makes an environment's Python keep its bytecode in the user's cache; see `bytecode.py`.
 
 use std::{fs, io, path::Path};
 
 use super::installed;
 
 const MODULE: &str = "_drigs_bytecode";
-pub const SOURCES: [(&str, &str); 2] = [
-    ("_drigs_bytecode.py", include_str!("bytecode.py")),
-    ("_drigs_numba_keys.py", include_str!("numba_keys.py")),
-];
+pub const SOURCE: &str = include_str!("bytecode.py");
 
 pub fn install(prefix: &Path, cache: &Path) -> io::Result<()> {
     // The file is read in the locale's encoding.
@@ -18,7 +15,7 @@ pub fn install(prefix: &Path, cache: &Path) -> io::Result<()> {
         "import os, sys; sys.version_info >= (3, 7) and sys.implementation.name == 'cpython' and __import__('{MODULE}').install(os.fsdecode(b'{cache}'))\n"
     );
     for site in installed::sites(prefix) {
-        for (name, text) in SOURCES.into_iter().chain([("_drigs_bytecode.pth", &*line)]) {
+        for (name, text) in [("_drigs_bytecode.py", SOURCE), ("_drigs_bytecode.pth", &*line)] {
             // An existing file has this text, and may be a link to a saved one.
             let path = site.join(name);
             if !path.exists() {

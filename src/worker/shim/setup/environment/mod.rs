@@ -222,7 +222,7 @@ fn install(build: &mut Build<'_>, launch: &Launch) -> Result<(), SetupError> {
             .for_each(|it| _ = installed::mark_current(&it.0, &it.1));
     }
     if let Some((slot, _)) = launch.dirs.as_ref().and_then(|it| it.compiled.as_ref()) {
-        compilers::configure(build, slot.path(), &steps.packages, launch.runs_in_its_files());
+        compilers::configure(build, slot.path(), &steps.packages);
     }
     installer::finish(build);
     let shell = shell::install(&setup.dir, launch.env.get("SHELL").map(String::as_str))

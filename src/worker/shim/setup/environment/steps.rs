@@ -323,7 +323,7 @@ impl Steps {
         Key {
             kind: KIND,
             group: group.to_owned(),
-            name: hash(&(&self.chain, group, inputs, list, bytecode::SOURCES)),
+            name: hash(&(&self.chain, group, inputs, list, bytecode::SOURCE)),
         }
     }
 
