@@ -68,12 +68,13 @@ fn package(name: &str) -> Option<Package<'static>> {
     }
 }
 
-/// Installs the programs that the machine lacks. A failure is only a warning, because other jobs do not need them.
+/// Installs the programs that the machine lacks, or has only in an unsupported version. A failure is only a warning, because other jobs do not need them.
 /// `network` has the machine's proxies and certificates.
 pub async fn install_missing(layout: &Layout, network: &Env) {
     let install = async |name: &'static str| {
         let target = layout.tools().join(name);
-        if target.is_file() || SYSTEM_DIRS.iter().any(|dir| Path::new(dir).join(name).is_file()) {
+        let system = SYSTEM_DIRS.map(|dir| Path::new(dir).join(name));
+        if system.iter().chain([&target]).any(|it| programs::is_supported(name, it)) {
             return;
         }
         note(format!("installing {name}, which builds the environments of --project jobs"));

@@ -14,7 +14,22 @@ fn check(name: &'static str, worker: Option<&WorkerView>) -> Check {
     let capability = programs::capability(name);
     let install = format!("install {name} in /usr/local/bin, and restart the worker");
     let announced = worker.map(|it| it.capabilities.contains(capability));
-    let path = match (programs::find(name), announced) {
+    let found = programs::find(name);
+    if let (None, Some(old)) =
+        (&found, programs::candidates(name).next().filter(|_| announced != Some(true)))
+    {
+        let message = format!(
+            "{} is not {name} {} or later, so jobs do not use it",
+            old.display(),
+            programs::MIN_UV
+        );
+        return Check::warning(
+            name,
+            message,
+            &format!("run `sudo drigs join` again, or {install}"),
+        );
+    }
+    let path = match (found, announced) {
         (None, _) if programs::capabilities().contains(capability) => {
             return Check::skipped(
                 name,
