@@ -170,9 +170,11 @@ pub fn expand(dir: &Path, pattern: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// TensorBoard chooses its files by the same rule.
+/// This is TensorBoard's rule, without the records that Hugging Face keeps of each file that it downloads.
 pub fn is_event_file(name: &OsStr) -> bool {
-    memchr::memmem::find(name.as_bytes(), b"tfevents").is_some()
+    let name = name.as_bytes();
+    memchr::memmem::find(name, b"tfevents").is_some()
+        && ![&b".metadata"[..], b".lock", b".incomplete"].iter().any(|it| name.ends_with(it))
 }
 
 pub fn inode(metadata: &Metadata) -> Inode {
@@ -184,6 +186,13 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn the_records_of_a_download_are_no_event_files() {
+        let is_events =
+            |end| is_event_file(format!("events.out.tfevents.1.gpu1.7.0{end}").as_ref());
+        assert_eq!(["", ".v2", ".metadata", ".lock"].map(is_events), [true, true, false, false]);
+    }
 
     fn pass(search: &mut Search, root: &Path) -> Vec<String> {
         let (mut found, deadline) = (Vec::new(), Instant::now() + Duration::from_secs(3600));

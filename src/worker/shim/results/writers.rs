@@ -107,6 +107,11 @@ impl Writers {
         };
         let Ok(time) = time.parse::<u64>() else { return Verdict::Unknown };
         let Some(rest) = rest.strip_prefix(host) else { return Verdict::Foreign };
+        // Before a pid, more text belongs to another host, as in `gpu10`. Without one, it can be a writer's suffix.
+        let mut parts = rest.split('.');
+        if parts.next() != Some("") && parts.any(|it| it.parse::<u32>().is_ok()) {
+            return Verdict::Foreign;
+        }
         let pid = rest.strip_prefix('.').and_then(|it| it.split_once('.')?.0.parse().ok());
         let Some(pid) = pid else { return Verdict::Unknown };
         let mut lifetimes =
@@ -173,7 +178,8 @@ mod tests {
             ("111.gpu1.lab.8.0", Verdict::Foreign),
             ("99.gpu1.lab.7.0", Verdict::Foreign),
             ("105.gpu1.lab.77.0", Verdict::Foreign),
-            ("105.gpu1.lab2.7.0", Verdict::Unknown),
+            ("105.gpu1.lab2.7.0", Verdict::Foreign),
+            ("105.gpu1.lab_eval", Verdict::Unknown),
             ("105.gpu2.lab.7.0", Verdict::Foreign),
             ("105.gpu1.lab", Verdict::Unknown),
             ("105.gpu1.lab.7", Verdict::Unknown),
