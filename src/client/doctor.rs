@@ -28,6 +28,8 @@ pub struct Scope<'a> {
     pub data_dir: Option<PathBuf>,
     /// If set, the GPUs are tested with jobs of this user, in place of the other checks.
     pub self_test: Option<drigs_core::model::UserName>,
+    /// The image of the self-test's container.
+    pub image: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

@@ -119,8 +119,12 @@ fn report_17_a_driver_that_hangs_stops_no_heartbeat_and_no_job_and_gets_no_new_o
     lab.wait_for_state(running, TaskState::Running);
 
     driver.fault("nvmlDeviceGetMemoryInfo_v2", json!({ "hang_ms": FOREVER_MS }));
-    wait_until("no GPU is offered", || gpus(&lab).iter().all(|gpu| gpu.state == "QUARANTINED"));
-    assert_eq!(gpus(&lab)[0].reason.as_deref(), Some("the NVIDIA driver is not responding"));
+    wait_until("no GPU is offered", || gpus(&lab).iter().all(|gpu| gpu.state == "OFFLINE"));
+    assert_eq!(
+        gpus(&lab)[0].reason.as_deref(),
+        Some("waiting: the NVIDIA driver is slow to respond")
+    );
+    assert!(lab.run_ok(&["gpus"]).contains("WAITING"));
     let waiting = lab.submit(with_gpu("waiting", "true"));
     wait_for_scheduling(&lab);
     assert_eq!(state(&lab, waiting), TaskState::Queued);
@@ -261,7 +265,7 @@ fn a_gpu_repartitioned_under_a_job_is_withheld_until_the_job_ends() {
 }
 
 #[test]
-fn report_23_24_26_sweep_kills_leftovers_and_leaked_vram_quarantines() {
+fn report_23_24_26_sweep_kills_leftovers_and_leaked_vram_is_not_offered() {
     let lab = lab();
     let dir = lab.lab_dir().join("worker-1");
     let job = lab.submit(shell("over", "exit 3"));
@@ -305,8 +309,8 @@ fn report_23_24_26_sweep_kills_leftovers_and_leaked_vram_quarantines() {
         let ghost = json!({ "pid": gone, "memory": 10u64 << 30, "ghost": true });
         state["gpus"][1]["processes"] = json!([ghost]);
     });
-    wait_until("the GPU is quarantined", || gpus(&lab)[1].state == "QUARANTINED");
-    assert!(gpus(&lab)[1].reason.as_ref().unwrap().contains("VRAM leak"));
+    wait_until("the GPU waits", || gpus(&lab)[1].state == "OFFLINE");
+    assert!(gpus(&lab)[1].reason.as_ref().unwrap().contains("not yet freed"));
     driver.change(|state| state["gpus"][1]["processes"] = json!([]));
     wait_until("the GPU is healthy again", || gpus(&lab)[1].state == "HEALTHY");
 }
@@ -418,8 +422,8 @@ fn report_25_42_a_gpu_in_which_a_killed_process_hangs_gets_no_work() {
     put("cgroup.procs", &hung.id().to_string()).unwrap();
     put("freezer.state", "FROZEN").unwrap();
     hung.kill().unwrap();
-    wait_until("the GPU is quarantined", || gpus(&lab)[0].state == "QUARANTINED");
-    assert!(gpus(&lab)[0].reason.as_ref().unwrap().contains("does not exit"));
+    wait_until("the GPU waits", || gpus(&lab)[0].state == "OFFLINE");
+    assert!(gpus(&lab)[0].reason.as_ref().unwrap().contains("a killed process"));
     put("freezer.state", "THAWED").unwrap();
     hung.wait().unwrap();
     wait_until("the GPU is healthy again", || gpus(&lab)[0].state == "HEALTHY");
@@ -517,24 +521,19 @@ fn unattributed_vram_is_not_free_and_explain_shows_it() {
 }
 
 #[test]
-fn a_hung_driver_quarantines_all_gpus_and_a_hung_gpu_only_itself() {
+fn a_hung_driver_holds_back_all_gpus_and_a_hung_gpu_only_itself() {
     let lab = Lab::start(&["--workers", "1", "--fake-nvml", "--gpus", "simulated:4xT4"]);
     let driver = Driver::for_worker(&lab, "worker-1");
     let offered = || gpus(&lab).iter().map(|gpu| gpu.state == "HEALTHY").collect::<Vec<_>>();
     assert_eq!(offered(), [true; 4]);
     let hang = |fault| driver.fault("nvmlDeviceGetMemoryInfo_v2", fault);
     hang(json!({ "hang_ms": FOREVER_MS }));
-    let mut seen = Vec::new();
-    wait_until("the hang is detected", || {
-        seen = offered();
-        seen != [true; 4]
-    });
-    assert_eq!(seen, [false; 4]);
+    wait_until("the hang is detected", || offered() == [false; 4]);
     driver.clear_faults();
     wait_until("all GPUs are offered again", || offered() == [true; 4]);
 
     hang(json!({ "gpus": [2], "hang_ms": FOREVER_MS }));
-    wait_until("only the hung GPU is quarantined", || offered() == [true, true, false, true]);
+    wait_until("only the hung GPU waits", || offered() == [true, true, false, true]);
     // Retrying the hung GPU must not delay polling of the others.
     for temperature in 40..50 {
         driver.change(|state| state["gpus"][3]["temperature"] = temperature.into());

@@ -8,7 +8,7 @@ import uuid
 
 from drigs_testing import DRIGS, wait_for
 
-LIBRARIES = ("libnvidia-ml.so.1", "libcuda.so.1")
+LIBRARIES = ("libnvidia-ml.so.1", "libcuda.so.1", "libnvcuvid.so.1")
 
 
 def card(name="NVIDIA GeForce RTX 4090", gib=24, capability=(8, 9), **more):

@@ -41,6 +41,15 @@ class DriverTest(ClusterTest):
     def use(self, driver, gpus, **options):
         self.cluster.drigs("run", *on(driver.worker), "-G", gpus, *TRAIN, **options)
 
+    def self_test(self, driver, *args):
+        command = [*driver.worker.prefix, DRIGS, "doctor", "--self-test", "--name", driver.worker.name, *args, "-o", "json"]
+        done = self.cluster.run(*command, env={"LD_LIBRARY_PATH": str(driver.dir)}, check=False)
+        for secret in self.cluster.secret, driver.worker.name, "10.77.", "GPU-":
+            self.assertNotIn(secret, done.stdout)
+        checks = json.loads(done.stdout)
+        self.assertEqual(done.returncode, any(it["status"] == "error" for it in checks))
+        return "\n".join(f"{it['status']} {it['name']} {it['message']}" for it in checks)
+
 
 class Checks(DriverTest):
     def test_definite_errors_quarantine_until_cuda_starts_again(self):
@@ -258,21 +267,12 @@ class Administration(DriverTest):
 
 
 class SelfTest(DriverTest):
-    def report(self, driver):
-        command = [*driver.worker.prefix, DRIGS, "doctor", "--self-test", "--name", driver.worker.name, "-o", "json"]
-        done = self.cluster.run(*command, env={"LD_LIBRARY_PATH": str(driver.dir)}, check=False)
-        for secret in self.cluster.secret, driver.worker.name, "10.77.", "GPU-":
-            self.assertNotIn(secret, done.stdout)
-        checks = json.loads(done.stdout)
-        self.assertEqual(done.returncode, any(it["status"] == "error" for it in checks))
-        return "\n".join(f"{it['status']} {it['name']} {it['message']}" for it in checks)
-
     def test_a_working_machine_passes_and_a_busy_gpu_is_left_alone(self):
         driver = self.machine([card(), card(), card("NVIDIA T400", 2)], prepare=lambda it: it.add_nodes(0o666))
         self.hold(driver)
-        before, report = driver.contexts(0), self.report(driver)
+        before, report = driver.contexts(0), self.self_test(driver)
         each = [f"ok {name} gpu-{gpu}" for name in ("card", "isolation", "vram", "pause") for gpu in (1, 2)]
-        for line in ("skipped card gpu-0 is in use", *each, "ok vram-limit", "ok sweeper"):
+        for line in ("skipped card gpu-0 is in use", *each, "ok video", "ok vram-limit", "ok sweeper"):
             self.assertIn(line, report)
         self.assertEqual(driver.contexts(0), before)
 
@@ -281,12 +281,12 @@ class SelfTest(DriverTest):
             driver.worker.env["CUDA_MPS_PIPE_DIRECTORY"] = str(driver.dir)
             (driver.dir / "control").touch()
 
-        report = self.report(self.machine([card()], prepare=start_mps))
+        report = self.self_test(self.machine([card()], prepare=start_mps))
         self.assertRegex(report, "ok vram-limit .* by MPS")
         self.assertNotRegex(report, "(?m)^error")
 
     def test_faults_are_reported(self):
         driver = self.machine([card(), card()], "--vram-guard", "off")
-        self.assertRegex(self.report(driver), r"(?s)warning isolation .* saw 2 devices.*skipped vram-limit")
+        self.assertRegex(self.self_test(driver), r"(?s)warning isolation .* saw 2 devices.*skipped vram-limit")
         driver.set(faults={"cuMemcpyDtoH_v2": {"code": 719}})
-        self.assertRegex(self.report(driver), "error card .*cuMemcpyDtoH_v2 returned error 719")
+        self.assertRegex(self.self_test(driver), "error card .*cuMemcpyDtoH_v2 returned error 719")

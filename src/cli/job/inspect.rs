@@ -278,7 +278,7 @@ fn job(
 
 /// Returns the (label, value) rows of `drigs inspect` for a job's files, inputs, artifacts, checkpoints, secrets, ports and
 /// service. The value is empty for a setting that the job does not use.
-fn remote_settings(spec: &JobSpec, checkpoints: String) -> [(&'static str, String); 10] {
+fn remote_settings(spec: &JobSpec, checkpoints: String) -> [(&'static str, String); 11] {
     let remote = spec.remote();
     let service = remote.service.iter().map(|service| {
         let callers = if service.shared { "all users" } else { "its owner" };
@@ -295,6 +295,7 @@ fn remote_settings(spec: &JobSpec, checkpoints: String) -> [(&'static str, Strin
         ("Resumes", joined(remote.resume.iter())),
         ("Inputs", joined(remote.inputs.iter())),
         ("Artifacts", joined(remote.artifacts.iter().map(|path| quoted(path)))),
+        ("Device filter", joined(remote.no_device_filter.then_some("off").into_iter())),
         ("Results from", joined(remote.results.iter().map(|path| quoted(path)))),
         ("Output files", joined(remote.discard_output.then_some("not kept").into_iter())),
         (

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::withhold::withheld_for;
+use super::withhold::shown_state;
 use crate::{Cell, Failure, Screen, Session, Table, Watch};
 use drigs_client::api::GpuView;
 use drigs_core::model::ForeignProgram;
@@ -64,9 +64,7 @@ fn table(gpus: &[GpuView], screen: &Screen<'_>) -> String {
         .column(">FREE", |gpu| gpu.available_memory_bytes)
         .column(">MEMORY", |gpu| gpu.total_memory_bytes)
         .column(">USED", |gpu| Cell::optional(gpu.used_memory_bytes))
-        .column("STATE", |gpu| {
-            Cell::health(withheld_for(gpu).map_or(&gpu.state, |_| "WITHHELD"), "HEALTHY")
-        })
+        .column("STATE", |gpu| Cell::health(shown_state(gpu), "HEALTHY"))
         .column("~HELD BY", |gpu| gpu.held_by.join(","))
         .when(gpus.iter().any(|gpu| !gpu.foreign_programs.is_empty()))
         .column("OUTSIDE DRIGS", |gpu| {

@@ -17,6 +17,15 @@ pub fn withheld_for(gpu: &GpuView) -> Option<&str> {
     gpu.reason.as_ref()?.strip_prefix(Gpu::WITHHELD)
 }
 
+/// Returns the state that people are shown, which tells the kinds of OFFLINE apart.
+pub fn shown_state(gpu: &GpuView) -> &str {
+    match &gpu.reason {
+        Some(it) if it.starts_with(Gpu::WITHHELD) => "WITHHELD",
+        Some(it) if it.starts_with(Gpu::WAITING) => "WAITING",
+        Some(_) | None => &gpu.state,
+    }
+}
+
 /// Withholds the GPUs `wanted` or, without a reason, offers them again. With `wait`, returns when they have no jobs.
 pub async fn set(
     worker: &str,

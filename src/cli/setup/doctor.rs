@@ -16,6 +16,9 @@ pub struct DoctorArgs {
     /// Test this machine's idle GPUs with small jobs for about a minute, and print a report without secrets
     #[arg(long, conflicts_with = "local")]
     self_test: bool,
+    /// Image for the container job of --self-test, which needs `sh` and `perl`
+    #[arg(long, default_value = "debian:stable-slim")]
+    image: String,
     /// Name of this machine's worker [default: the host name]
     #[arg(long, env = "DRIGS_NAME")]
     name: Option<String>,
@@ -32,6 +35,7 @@ pub async fn run(args: DoctorArgs, session: &mut Session<'_>) -> Result<(), Fail
         is_unconfigured: session.remote.is_some_and(|(_, connection)| connection.is_unconfigured()),
         data_dir: args.data_dir,
         self_test: args.self_test.then(|| session.user.clone()),
+        image: args.image,
     };
     if args.self_test {
         session.screen.note("testing this machine's idle GPUs, which takes up to a minute");

@@ -223,7 +223,7 @@ pub struct GpuView {
     /// VRAM that is neither allocated to a job nor used by processes outside DRIGS.
     pub available_memory_bytes: Bytes,
     pub compute_capability: Option<ComputeCapability>,
-    /// The GPU's state: HEALTHY, QUARANTINED or OFFLINE (it is withheld, or its worker is unreachable).
+    /// The GPU's state: HEALTHY, QUARANTINED or OFFLINE (it is withheld or waits for its driver, or its worker is unreachable).
     pub state: String,
     pub reason: Option<String>,
     /// The attempts that the GPU is allocated to.

@@ -154,6 +154,11 @@ job_fields! {
             .node_key("resources.gpu_sharing", Kind::Bool, Node::boolean)
             .write(|spec| json!(spec.request.gpus.sharing))
             .apply(|spec, sharing| spec.request.gpus.sharing = sharing);
+        /// Let the job open the machine's other GPUs, as NVIDIA's video libraries need to. It is still stopped if it uses one.
+        no_device_filter: Option<bool> => flag(RESOURCES, "--no-device-filter", value::switch)
+            .node_key("no_device_filter", Kind::Bool, Node::boolean)
+            .write_some(|spec| spec.remote().no_device_filter.then_some(json!(true)))
+            .apply(set_no_device_filter);
         /// Minimum CUDA compute capability, such as 8.0 for an A100.
         min_compute_capability: Option<ComputeCapability> =>
             flag(RESOURCES, "--min-compute-capability VERSION", value::compute_capability)
@@ -593,6 +598,12 @@ fn read_sweep(draft: &mut Draft, node: &Node) -> Result<(), InputError> {
 fn set_empty_dir(spec: &mut JobSpec, enabled: bool) {
     if enabled {
         spec.env.insert(EMPTY_DIRECTORY.to_owned(), own_directory::ASKED.to_owned());
+    }
+}
+
+fn set_no_device_filter(spec: &mut JobSpec, enabled: bool) {
+    if enabled {
+        spec.remote_mut().no_device_filter = true;
     }
 }
 

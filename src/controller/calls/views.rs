@@ -414,8 +414,8 @@ fn gpu(
         (_, Link::Silent { .. }) => ("OFFLINE", Some(String::from("worker is unreachable"))),
         (GpuHealth::Healthy, Link::Connected) => ("HEALTHY", None),
         (GpuHealth::Quarantined { reason }, Link::Connected) => {
-            // The manual documents a withheld GPU as OFFLINE.
-            (gpu.withheld_for().map_or("QUARANTINED", |_| "OFFLINE"), Some(reason.clone()))
+            // Released clients know no other states.
+            (if gpu.has_fault() { "QUARANTINED" } else { "OFFLINE" }, Some(reason.clone()))
         }
     };
     let (guard, gap) = match usage.and_then(|usage| usage.guard.as_ref()) {

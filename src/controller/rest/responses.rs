@@ -229,7 +229,7 @@ pub struct Device {
     pub temperature_celsius: Option<f64>,
     pub power_usage_watts: Option<f64>,
     pub compute_capability: Option<String>,
-    /// GPU state: HEALTHY, QUARANTINED, or OFFLINE if it is withheld or its worker is unreachable.
+    /// GPU state: HEALTHY, QUARANTINED, or OFFLINE if it is withheld, waits for its driver, or its worker is unreachable.
     pub state: String,
     pub reason: Option<String>,
     /// IDs of the attempts that the GPU is allocated to.

@@ -24,7 +24,7 @@ pub(super) struct Capacity {
     pub outside_memory: Bytes,
     pub excess_memory: Bytes,
     /// The capacity of each GPU, in the order in which the worker lists them. A quarantined GPU has zero free and zero total
-    /// VRAM.
+    /// VRAM. A waiting GPU without a job has its total, but nothing free.
     pub gpus: Vec<GpuCapacity>,
     pub total_cpus: MilliCpus,
     pub total_memory: Bytes,
@@ -84,7 +84,11 @@ impl Capacity {
         let worker = state.workers.get(&id)?;
         let free = state.free(id)?;
         let gpus = worker.gpus.iter().map(|gpu| {
-            let Some(&left) = free.gpus.get(&gpu.uuid) else { return GpuCapacity::default() };
+            let Some(&left) = free.gpus.get(&gpu.uuid) else {
+                let is_due = gpu.is_waiting() && state.holders_of(id, &gpu.uuid).is_empty();
+                let total = if is_due { gpu.memory } else { Bytes(0) };
+                return GpuCapacity { total, ..GpuCapacity::default() };
+            };
             let allocated = gpu.memory - left;
             let measured = view.vram.get(&gpu.uuid).copied().unwrap_or_default();
             let left = measured.left(gpu.memory, allocated);
@@ -148,6 +152,13 @@ impl Capacity {
             *gpu = GpuCapacity { free, allocated: Bytes(0), ..*now };
         }
         capacity
+    }
+
+    /// Counts the GPUs without a job as free of ended jobs' memory, which their driver is about to release.
+    pub fn await_driver(&mut self) {
+        for gpu in self.gpus.iter_mut().filter(|it| !it.is_allocated()) {
+            gpu.free = gpu.total - gpu.reserved - gpu.others;
+        }
     }
 
     /// Narrows a set of GPUs that suit a request to those that are free enough to be allocated now.

@@ -126,8 +126,7 @@ fn missing(capacity: &Capacity, worker: &Worker, class: &JobClass) -> Vec<String
     let request @ Request { cpus, .. } = &class.request.minimum;
     let wanted = request.gpus.count as usize;
     let free = eligible_gpus(class, worker).map_or(0, |gpus| capacity.usable(request, gpus).len());
-    let quarantined =
-        worker.gpus.iter().filter(|gpu| !gpu.is_healthy() && gpu.withheld_for().is_none()).count();
+    let quarantined = worker.gpus.iter().filter(|gpu| gpu.has_fault()).count();
     let quarantined =
         if quarantined > 0 { format!(", {quarantined} quarantined") } else { String::new() };
     if class.layout == Layout::Anywhere {

@@ -550,6 +550,7 @@ impl Search<'_> {
     /// and subtracts those reserved for the waiting jobs that will replace them.
     fn future_capacity(&self, slot: Slot) -> Capacity {
         let mut capacity = self.cx.fleet.capacity(slot).clone();
+        capacity.await_driver();
         if !self.cx.stopping.is_empty() {
             let stopping =
                 self.allocations(slot).filter(|it| self.cx.stopping.contains(&it.attempt));

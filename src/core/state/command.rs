@@ -347,6 +347,11 @@ impl Command {
             Command::Keyed { commands, .. } => {
                 commands.iter().map(Command::level).fold(FLOOR, u32::max)
             }
+            Command::SubmitJob(submission) | Command::SubmitJobWithFiles { submission, .. }
+                if submission.spec.remote().no_device_filter =>
+            {
+                crate::level::DRIVERS_LEVEL
+            }
             Command::ChangeDatasets(DatasetChange::RecordContents { .. }) => SHELL_LEVEL,
             Command::ChangeDatasets(DatasetChange::Create { dataset, .. })
                 if !dataset.contents.is_empty() =>

@@ -269,13 +269,21 @@ impl State {
         for gpu in &worker.gpus {
             let old = before.and_then(|it| it.gpus.iter().find(|old| old.uuid == gpu.uuid));
             let was_healthy = old.is_none_or(Gpu::is_healthy);
+            let was_waiting = old.is_some_and(Gpu::is_waiting);
             let label = format!("gpu-{} of {}", gpu.index, worker.name);
             let (event, text) = match &gpu.health {
-                GpuHealth::Quarantined { reason } if was_healthy => {
+                // A slow driver can make a GPU wait after every job.
+                GpuHealth::Quarantined { .. }
+                    if gpu.is_waiting() && (was_healthy || was_waiting) =>
+                {
+                    continue;
+                }
+                GpuHealth::Quarantined { .. } if gpu.is_waiting() => ("GPU_RELEASED", label),
+                GpuHealth::Quarantined { reason } if was_healthy || was_waiting => {
                     let event = gpu.withheld_for().map_or("GPU_QUARANTINED", |_| "GPU_WITHHELD");
                     (event, format!("{label}: {reason}"))
                 }
-                GpuHealth::Healthy if !was_healthy => ("GPU_RELEASED", label),
+                GpuHealth::Healthy if !was_healthy && !was_waiting => ("GPU_RELEASED", label),
                 _ => continue,
             };
             notes.push(Note { worker: Some(worker.name.clone()), ..Note::new(event, text) });

@@ -188,6 +188,10 @@ impl Groups {
             .is_ok()
     }
 
+    pub fn can_restrict_gpus(&self) -> bool {
+        self.device_filter.is_some()
+    }
+
     fn filtered_group(&self, attempt: AttemptId) -> Option<Group> {
         self.device_filter.as_ref()?.group_of(attempt)
     }

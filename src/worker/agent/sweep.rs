@@ -1,10 +1,8 @@
 //! Kills processes of finished attempts that the regular cleanup missed, and lists GPU processes that DRIGS did not start.
 
 use std::{
-    ffi::OsStr,
     fmt, fs,
     io::{self, Write},
-    os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
 };
 
@@ -16,7 +14,7 @@ use crate::data::attempt_dir::orphans::{self, Proof};
 use crate::data::attempt_dir::{DataDir, Exit, Found, Prepared};
 use crate::system::clock::wall_clock;
 use crate::system::env::NONCE;
-use crate::system::gpu::nvml::{self, ForeignProcess};
+use crate::system::gpu::nvml::snapshot::{ForeignProcess, foreign_processes};
 use crate::system::process::{Process, Stat};
 use drigs_core::model::{AttemptId, Bytes, Millis, counted};
 
@@ -38,7 +36,7 @@ const SWEEP_DELAY: Millis = Millis::from_secs(10);
 /// `data_dir` is not a worker's directory, or a process survives SIGKILL.
 pub async fn run(data_dir: &Path, dry_run: bool) -> anyhow::Result<()> {
     DataDir::must_exist(data_dir)?;
-    let foreign = nvml::foreign_processes(data_dir).await;
+    let foreign = foreign_processes(data_dir).await;
     for ForeignProcess { gpu, holder } in &foreign {
         let memory = holder.memory.map_or("VRAM".into(), |it| Bytes(it).to_string());
         let process = describe(holder.pid.cast_signed());
@@ -131,13 +129,8 @@ fn find(dir: &DataDir) -> Vec<Leftovers> {
 
 /// Reads the attempt id and the attempt's random marker (nonce) from a process's environment.
 fn attempt_marker(process: Process) -> Option<(AttemptId, String)> {
-    let environment = fs::read(process.proc_dir().join("environ")).ok()?;
-    let value = |name: &str| {
-        let mut entries = environment.split(|byte| *byte == 0).map(OsStr::from_bytes);
-        let entry = entries.find_map(|entry| entry.to_str()?.strip_prefix(name)?.strip_prefix('='));
-        entry.map(str::to_owned)
-    };
-    Some((value("DRIGS_ATTEMPT_ID")?.parse().ok()?, value(NONCE)?))
+    let environment = process.environment().ok()?;
+    Some((environment.get("DRIGS_ATTEMPT_ID")?.parse().ok()?, environment.get(NONCE)?.to_owned()))
 }
 
 /// Checks whether a process is a leftover of a finished attempt. `attempt` and `nonce` are the attempt id and random marker from

@@ -19,6 +19,8 @@ pub enum Symptom {
     Memory,
     /// An error that can mean that the GPU ran out of memory, but that also has other causes.
     MaybeVram,
+    /// An error that NVIDIA's video libraries have if they cannot open another of the machine's GPUs.
+    HiddenGpu,
 }
 
 /// A symptom and the output line that shows it.
@@ -75,6 +77,11 @@ const PATTERNS: &[Pattern] = &[
     (Symptom::Memory, &["ggml_backend_cpu_buffer_type_alloc_buffer: failed"]),
     // An out-of-bounds read can also cause this error.
     (Symptom::MaybeVram, &["CUBLAS_STATUS_NOT_INITIALIZED"]),
+    // NVDEC and NVENC (NVIDIA/nvidia-container-toolkit#1249, NVIDIA/open-gpu-kernel-modules#826)
+    (Symptom::HiddenGpu, &["CUDA_ERROR_NO_DEVICE"]),
+    (Symptom::HiddenGpu, &["cuvid", " 100"]),
+    (Symptom::HiddenGpu, &["OpenEncodeSessionEx", "unsupported device"]),
+    (Symptom::HiddenGpu, &["OpenEncodeSessionEx", "error 2"]),
 ];
 
 /// Output lines with these substrings are not treated as the cause of a failure, because the program recovered from the error.
@@ -137,6 +144,9 @@ impl Finding {
             }
             Symptom::Memory => format!("a host memory allocation failed: {line}"),
             Symptom::MaybeVram => format!("the GPU may have run out of memory: {line}"),
+            Symptom::HiddenGpu => format!(
+                "NVIDIA's video libraries can fail like this if they cannot open the machine's other GPUs; try --no-device-filter: {line}"
+            ),
         }
     }
 }
@@ -218,6 +228,21 @@ mod tests {
         .assert_eq(&OTHERS.iter().map(describe).collect::<String>());
         let wrong = NONE.iter().filter(|line| find(line).is_some());
         assert_eq!(wrong.collect::<Vec<_>>(), Vec::<&&str>::new());
+    }
+
+    #[test]
+    fn errors_of_the_video_libraries_name_the_flag() {
+        for line in [
+            "ctx->cvdl->cuvidGetDecoderCaps(&ctx->caps8) failed -> CUDA_ERROR_NO_DEVICE: no CUDA-capable device is detected",
+            "[h264_nvenc @ 0x55] OpenEncodeSessionEx failed: unsupported device (2): (no details)",
+            "cuvidGetDecoderCaps(&decodecaps) returned error 100",
+        ] {
+            assert!(find(line).unwrap().explain().contains("--no-device-filter"), "{line}");
+        }
+        assert_eq!(
+            find("[h264_nvenc @ 0x55] OpenEncodeSessionEx failed: incompatible client key (21)"),
+            None
+        );
     }
 
     #[test]

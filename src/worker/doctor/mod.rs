@@ -7,6 +7,7 @@ mod cluster;
 mod daemons;
 mod firewall;
 mod gpu;
+mod isolation_test;
 mod local_worker;
 mod programs;
 mod self_test;
@@ -39,7 +40,7 @@ async fn run(scope: Scope<'_>) -> Vec<Check> {
     let (mut checks, has_gpus) = gpu::checks().await;
     let name = scope.name.unwrap_or_else(crate::system::machine::host_name);
     if let Some((api, user)) = scope.api.zip(scope.self_test) {
-        checks.extend(self_test::run(api, user, name, has_gpus).await);
+        checks.extend(self_test::run(api, user, name, has_gpus, &scope.image).await);
         return checks;
     }
     let mut cluster = match scope.api {

@@ -5,13 +5,14 @@ use std::{os::unix::process::ExitStatusExt as _, process::Stdio};
 use anyhow::{Context as _, ensure};
 use tokio::{process::Command, time::timeout};
 
-use super::{Check, test_jobs::TestJobs};
+use super::test_jobs::{REPORT, TestJobs, ending};
+use super::{Check, isolation_test};
 use crate::system::env::NONCE;
 use crate::system::gpu::cuda::exercise::{
     ARGUMENT, HOLD, LARGE, MAX_TIME, OBSERVE, Observed, PAUSE, PROGRAM, REFUSED, SMALL,
 };
 use crate::system::machine;
-use drigs_client::api::{Api, Consistency::Linearizable, GpuView, TaskView};
+use drigs_client::api::{Api, Consistency::Linearizable, GpuView};
 use drigs_core::model::{CudaVersion, EndReason, Gpu, JobId, TaskState, UserName, counted};
 
 struct SelfTest<'a> {
@@ -27,13 +28,17 @@ struct Finished {
     nonce: String,
 }
 
-const REPORT: &str = "please attach this report to an issue of DRIGS";
-
 /// `is_local` says that this machine has GPUs, and so may be the worker's.
-pub async fn run(api: &dyn Api, user: UserName, worker: String, is_local: bool) -> Vec<Check> {
+pub async fn run(
+    api: &dyn Api,
+    user: UserName,
+    worker: String,
+    is_local: bool,
+    image: &str,
+) -> Vec<Check> {
     let jobs = TestJobs { api, user, worker, submitted: Vec::new() };
     let mut test = SelfTest { jobs, gpus: Vec::new(), checks: Vec::new() };
-    if let Err(error) = test.run(is_local).await {
+    if let Err(error) = test.run(is_local, image).await {
         let fix = "log in on a worker's machine, run `drigs doctor`, and repeat the test when the worker is READY and a GPU is idle";
         test.checks.push(Check::error("self-test", format!("{error:#}"), fix));
     }
@@ -42,7 +47,7 @@ pub async fn run(api: &dyn Api, user: UserName, worker: String, is_local: bool) 
 }
 
 impl SelfTest<'_> {
-    async fn run(&mut self, is_local: bool) -> anyhow::Result<()> {
+    async fn run(&mut self, is_local: bool, image: &str) -> anyhow::Result<()> {
         let idle = self.survey().await?;
         let (mut jobs, mut passed) = (Vec::new(), None);
         for gpu in &idle {
@@ -55,6 +60,9 @@ impl SelfTest<'_> {
         }
         let (finished, gpu) =
             passed.context("no job could use CUDA, so the other tests did not run")?;
+        self.checks.push(isolation_test::video(&mut self.jobs, &gpu.model_name).await?);
+        self.checks
+            .extend(isolation_test::container(&mut self.jobs, &gpu.model_name, image).await?);
         if gpu.vram_guard.as_deref() != Some("ENFORCED") {
             let reason = gpu.reason.clone().unwrap_or_default();
             self.checks.extend(["vram-limit", "sweeper"].map(|it| Check::skipped(it, &reason)));
@@ -98,6 +106,9 @@ impl SelfTest<'_> {
                 None => Check::skipped("card", format!("{device_id} is in use")),
                 Some(reason) if reason.starts_with(Gpu::WITHHELD) => {
                     Check::skipped("card", format!("{device_id} is withheld"))
+                }
+                Some(reason) if reason.starts_with(Gpu::WAITING) => {
+                    Check::skipped("card", format!("{device_id} is {reason}"))
                 }
                 Some(reason) => Check::error(
                     "card",
@@ -237,9 +248,4 @@ impl SelfTest<'_> {
             Check::error(name, message, REPORT)
         });
     }
-}
-
-fn ending(task: &TaskView) -> String {
-    let parts = task.ended.iter().flat_map(|it| [Some(&*it.reason), it.message.as_deref()]);
-    Vec::from_iter(parts.flatten()).join(": ")
 }

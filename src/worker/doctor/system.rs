@@ -92,6 +92,13 @@ fn docker(service: Option<&Service>, has_gpus: bool) -> Check {
             JOIN_GROUP,
         );
     }
+    if probed.as_ref().is_ok_and(|it| it.0.mount_obstacle(Path::new("/var/lib")).is_some()) {
+        return Check::warning(
+            NAME,
+            "Docker is a snap, so a worker uses it only if its data directory is in a home",
+            "remove the snap, install Docker's own packages, and restart the worker",
+        );
+    }
     match probed.map_err(|error| error.to_string()) {
         Ok((docker, version)) if docker.lacks_gpu_toolkit() => Check::warning(
             NAME,

@@ -6,7 +6,7 @@ use anyhow::{Context as _, bail};
 use futures::TryStreamExt as _;
 use tokio::time::{Instant, sleep};
 
-use crate::system::gpu::cuda::exercise::LARGE;
+use crate::system::gpu::{cuda::exercise::LARGE, delay::MAX_DELAY};
 use drigs_client::api::{
     Api, Consistency::Linearizable, JobAction, LogRequest, SubmitRequest, TargetRef, TaskFilter,
     TaskView, metrics::MetricsFilter, new_key,
@@ -20,6 +20,7 @@ pub struct TestJobs<'a> {
     pub submitted: Vec<JobId>,
 }
 
+pub const REPORT: &str = "please attach this report to an issue of DRIGS";
 /// Also the jobs' time limit, so that they end if the test is interrupted.
 const TIMEOUT: Millis = Millis::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -32,6 +33,21 @@ impl TestJobs<'_> {
         model: &str,
         share: Option<Bytes>,
     ) -> anyhow::Result<JobId> {
+        self.submit_spec(self.spec(command, model, share)).await
+    }
+
+    /// Runs a job to its end. Returns its task and its last line.
+    pub async fn run(&mut self, spec: JobSpec) -> anyhow::Result<(TaskView, String)> {
+        let job = self.submit_spec(spec).await?;
+        self.finish(job).await
+    }
+
+    pub async fn finish(&self, job: JobId) -> anyhow::Result<(TaskView, String)> {
+        let task = self.wait(job, |_| false).await?;
+        Ok((task, self.last_line(job).await.unwrap_or_default()))
+    }
+
+    pub fn spec(&self, command: &[&str], model: &str, share: Option<Bytes>) -> JobSpec {
         let mut spec = JobSpec {
             name: "self-test".into(),
             command: command.iter().map(ToString::to_string).collect(),
@@ -44,6 +60,10 @@ impl TestJobs<'_> {
         let gpus = &mut spec.request.gpus;
         (gpus.count, gpus.model, gpus.memory, gpus.sharing) =
             (1, Some(model.into()), share.or(Some(LARGE)), share.is_some());
+        spec
+    }
+
+    pub async fn submit_spec(&mut self, spec: JobSpec) -> anyhow::Result<JobId> {
         let request = SubmitRequest {
             spec,
             user: self.user.clone(),
@@ -63,7 +83,7 @@ impl TestJobs<'_> {
         job: JobId,
         condition: impl Fn(&TaskView) -> bool,
     ) -> anyhow::Result<TaskView> {
-        let deadline = Instant::now() + TIMEOUT.to_duration();
+        let deadline = Instant::now() + (TIMEOUT + MAX_DELAY).to_duration();
         loop {
             let task = self
                 .api
@@ -74,7 +94,7 @@ impl TestJobs<'_> {
             match task.context("the job has no task")? {
                 task if task.status.is_final() || condition(&task) => return Ok(task),
                 task if Instant::now() > deadline => {
-                    bail!("job {job} was still {} after {TIMEOUT}", task.status)
+                    bail!("job {job} was still {} after {}", task.status, TIMEOUT + MAX_DELAY)
                 }
                 _ => sleep(POLL_INTERVAL).await,
             }
@@ -99,4 +119,9 @@ impl TestJobs<'_> {
             let _ = self.api.act(TargetRef::Job(*job), JobAction::Cancel, self.user.clone()).await;
         }
     }
+}
+
+pub fn ending(task: &TaskView) -> String {
+    let parts = task.ended.iter().flat_map(|it| [Some(&*it.reason), it.message.as_deref()]);
+    Vec::from_iter(parts.flatten()).join(": ")
 }

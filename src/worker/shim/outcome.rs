@@ -204,7 +204,10 @@ impl Outcome {
     fn find_cause(&self, exit: &mut Exit, members: &Members, launch: &Launch) {
         let has_failed = exit.ended != Ended::Exit(0);
         let Launch { container, scratch, .. } = launch;
-        let fits = |it: &Finding| it.applies(container.is_some(), scratch.shared_memory);
+        let fits = |it: &Finding| {
+            it.applies(container.is_some(), scratch.shared_memory)
+                && (launch.hides_gpus || it.symptom != Symptom::HiddenGpu)
+        };
         exit.finding = has_failed.then(|| members.find_symptom()).flatten().filter(fits);
         let is_kill = matches!(exit.ended, Ended::Signal(KILL) | Ended::Exit(KILLED));
         let is_large = self.usage.max_rss_bytes > MIN_OOM_VICTIM;

@@ -19,8 +19,18 @@ pub const CLOCK_TICK: Duration = Duration::from_millis(10);
 #[serde(transparent)]
 pub struct BootTime(pub u64);
 
+#[cfg(test)]
+thread_local! {
+    /// Makes [`BootTime`] follow the paused clock of this thread's runtime.
+    pub(crate) static SIMULATED_BOOT: std::cell::Cell<Option<tokio::time::Instant>> = const { std::cell::Cell::new(None) };
+}
+
 impl BootTime {
     pub fn now() -> BootTime {
+        #[cfg(test)]
+        if let Some(boot) = SIMULATED_BOOT.get() {
+            return BootTime(boot.elapsed().as_millis() as u64);
+        }
         let time = clock_gettime(ClockId::Boottime);
         BootTime(time.tv_sec.unsigned_abs() * 1000 + time.tv_nsec.unsigned_abs() / 1_000_000)
     }
@@ -63,6 +73,8 @@ pub(crate) fn file_clock() -> Duration {
     Duration::try_from(clock_gettime(ClockId::RealtimeCoarse)).unwrap_or_default()
 }
 
+/// Includes the threads that have read `/proc` for this one.
 pub(crate) fn thread_cpu_time() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
+    let own = Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
+    own + drigs_client::proc::reading_cpu_time()
 }

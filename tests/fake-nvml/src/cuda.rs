@@ -1,4 +1,4 @@
-//! The mock's `libcuda.so.1`, which is the same file. `faults` in `state.json` gives a function any code of `cuda.h`.
+//! The mock's `libcuda.so.1` and `libnvcuvid.so.1`, which are the same file. `faults` in `state.json` gives a function any code of `cuda.h`.
 //!
 //! Each context appends its GPU's UUID and its uid to the file `contexts`, if that exists.
 
@@ -41,7 +41,7 @@ macro_rules! driver {
 }
 
 driver! {
-    cuInit(_flags: c_uint) => |it| load_uvm().and(device(it, 0).map(drop).or(Err(NO_DEVICE)));
+    cuInit(_flags: c_uint) => |it| crate::start(it).and(load_uvm()).and(device(it, 0).map(drop).or(Err(NO_DEVICE)));
     cuDeviceGetCount(out: *mut c_int) => |it| put(out, visible(it).len() as c_int);
     cuDeviceGet(out: *mut c_int, ordinal: c_int) => |it| device(it, ordinal).and(put(out, ordinal));
     cuDeviceGetUuid_v2(out: *mut [u8; 16], ordinal: c_int) => |it| {
@@ -56,6 +56,7 @@ driver! {
             log.write_all(line.as_bytes()).or(Err(OPERATING_SYSTEM))?;
         }
         it.inject_fault("cuDevicePrimaryCtxRetain", Some(index))?;
+        it.take_turn(it.delays.context_ms);
         match it.gpus[index].compute_mode {
             Some(PROHIBITED) => Err(DEVICE_UNAVAILABLE),
             Some(EXCLUSIVE_PROCESS) if !it.processes(index).is_empty() => Err(DEVICE_UNAVAILABLE),
@@ -78,6 +79,11 @@ driver! {
         fs::write(record, format!("{index} {size}")).or(Err(OPERATING_SYSTEM))?;
         put(out, 1 << 40)
     };
+    // From driver 570 on, the video library opens other cards too (NVIDIA/nvidia-container-toolkit#1249).
+    cuvidGetDecoderCaps(_caps: *mut c_void) => |it| {
+        let is_hidden = (0..it.gpus.len()).any(|index| is_denied(it, index));
+        if is_hidden && it.driver.as_str() >= "570" { Err(NO_DEVICE) } else { Ok(()) }
+    };
     cuMemsetD8_v2(_address: u64, value: u8, _size: usize) => |_| {
         CONTENTS.store(value, Relaxed);
         Ok(())
@@ -95,8 +101,7 @@ fn device(state: &State, ordinal: c_int) -> Result<(usize, &str), c_uint> {
 fn visible(state: &State) -> Vec<(usize, &str)> {
     let mut all = Vec::new();
     for (index, gpu) in state.gpus.iter().enumerate().filter(|(_, it)| !it.lost) {
-        let node = library_dir().join(format!("nvidia{}", gpu.minor.unwrap_or(index as u32)));
-        if !File::open(node).is_err_and(|it| it.kind() == ErrorKind::PermissionDenied) {
+        if !is_denied(state, index) {
             let slices =
                 Vec::from_iter(gpu.mig.iter().flatten().flatten().map(|it| (index, &*it.uuid)));
             all.extend(if slices.is_empty() { vec![(index, &*gpu.uuid)] } else { slices });
@@ -108,6 +113,12 @@ fn visible(state: &State) -> Vec<(usize, &str)> {
         name.parse().map_or_else(|_| all.iter().find(|it| it.1 == name), |it: usize| all.get(it))
     };
     selected.split(',').map_while(find).copied().collect()
+}
+
+fn is_denied(state: &State, index: usize) -> bool {
+    let node =
+        library_dir().join(format!("nvidia{}", state.gpus[index].minor.unwrap_or(index as u32)));
+    File::open(node).is_err_and(|it| it.kind() == ErrorKind::PermissionDenied)
 }
 
 /// The file `no-uvm` stands for a missing `nvidia_uvm`. A process that may delete the file loads the module.

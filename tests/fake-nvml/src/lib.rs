@@ -3,6 +3,7 @@
 #![expect(unsafe_code, reason = "a C library writes through its callers' pointers")]
 
 mod cuda;
+pub mod delays;
 mod state;
 
 use std::{
@@ -124,8 +125,8 @@ macro_rules! device {
 }
 
 library! {
-    nvmlInit_v2() => |_| Ok(());
-    nvmlInitWithFlags(_flags: c_uint) => |_| Ok(());
+    nvmlInit_v2() => start;
+    nvmlInitWithFlags(_flags: c_uint) => start;
     nvmlShutdown() => |_| Ok(());
     nvmlSystemGetDriverVersion(text: *mut c_char, size: c_uint) => |it| put_text(text, size, &it.driver);
     nvmlSystemGetNVMLVersion(text: *mut c_char, size: c_uint) => |it| put_text(text, size, &it.driver);
@@ -257,6 +258,11 @@ pub extern "C" fn nvmlErrorString(_code: nvmlReturn_t) -> *const c_char {
     c"simulated error".as_ptr()
 }
 
+fn start(state: &State) -> NvmlResult {
+    state.start();
+    Ok(())
+}
+
 fn find(
     state: &State,
     out: *mut nvmlDevice_t,
@@ -280,6 +286,8 @@ fn fill_field(device: &Device<'_>, out: *mut nvmlFieldValue_t) -> NvmlResult {
 
 /// Returns a device's total, reserved and used VRAM in bytes.
 fn memory(device: &Device<'_>) -> Result<(u64, u64, u64), nvmlReturn_t> {
+    device.state.take_turn([0; 2]);
+    device.state.delay(device.state.delays.reading_ms);
     match device.slice {
         Some(slice) => Ok((slice.memory, 0, 0)),
         None => {

@@ -4,16 +4,21 @@
 use std::{
     collections::BTreeMap,
     ffi::{CStr, OsStr},
-    fs,
+    fs::{self, File},
     os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
-    sync::OnceLock,
+    sync::{
+        OnceLock,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use nvml_wrapper_sys::bindings::nvmlReturn_t;
 use serde::Deserialize;
+
+use crate::delays::Delays;
 
 #[derive(Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -27,6 +32,7 @@ pub struct State {
     pub process_entry: usize,
     /// Injected faults, by the name of an NVML or CUDA function.
     pub faults: BTreeMap<String, Fault>,
+    pub delays: Delays,
     pub gpus: Vec<Gpu>,
 }
 
@@ -36,7 +42,7 @@ pub struct State {
 pub struct Fault {
     /// Indices of the affected GPUs. By default, every call is affected.
     gpus: Option<Vec<usize>>,
-    /// Milliseconds for which the function blocks before it continues.
+    /// Milliseconds for which the function blocks before it continues, unless the fault is removed first.
     hang_ms: u64,
     /// Error code returned after the delay. With 0, the function runs normally.
     code: nvmlReturn_t,
@@ -123,6 +129,7 @@ impl Default for State {
             old_driver: false,
             process_entry: 24,
             faults: BTreeMap::new(),
+            delays: Delays::default(),
             gpus: Vec::new(),
         }
     }
@@ -191,12 +198,48 @@ impl State {
         if !applies {
             return Ok(());
         }
-        thread::sleep(Duration::from_millis(fault.hang_ms));
+        let end = Instant::now() + Duration::from_millis(fault.hang_ms);
+        while Instant::now() < end && State::read().faults.contains_key(function) {
+            thread::sleep(
+                end.saturating_duration_since(Instant::now()).min(Duration::from_millis(100)),
+            );
+        }
         if fault.code == 0 { Ok(()) } else { Err(fault.code) }
+    }
+
+    /// Starts the driver, unless another process has it open, and keeps it open.
+    pub fn start(&self) {
+        if self.delays.start_ms != [0; 2] {
+            let open = lock_file("open");
+            if open.try_lock().is_ok() {
+                let _ = open.unlock();
+                self.delay(self.delays.start_ms);
+            }
+            let _ = open.lock_shared();
+            std::mem::forget(open);
+        }
+    }
+
+    /// Waits until no context is being created, and then blocks others for a time within `bounds`.
+    pub fn take_turn(&self, bounds: [u64; 2]) {
+        if self.delays.context_ms != [0; 2] {
+            let turn = lock_file("turn");
+            let _ = turn.lock();
+            self.delay(bounds);
+        }
+    }
+
+    pub fn delay(&self, bounds: [u64; 2]) {
+        static CALLS: AtomicU64 = AtomicU64::new(0);
+        thread::sleep(self.delays.draw(bounds, CALLS.fetch_add(1, Relaxed)));
     }
 
     /// Returns the processes on a GPU: those in `state.json`, and live processes that wrote `GPU BYTES` to `procs/PID`.
     pub fn processes(&self, gpu: usize) -> Vec<Process> {
+        self.all_processes(gpu).into_iter().filter(|it| it.ghost || is_alive(it.pid)).collect()
+    }
+
+    fn all_processes(&self, gpu: usize) -> Vec<Process> {
         let files = fs::read_dir(library_dir().join("procs")).into_iter().flatten().flatten();
         let registered = files.filter_map(|file| {
             let pid = file.file_name().to_str()?.parse().ok()?;
@@ -206,15 +249,35 @@ impl State {
             let memory = Some(memory.parse().ok()?);
             is_here.then_some(Process { pid, memory, ghost: false, graphics: false, mps: false })
         });
-        let all = self.gpus[gpu].processes.iter().cloned().chain(registered);
-        all.filter(|process| process.ghost || is_alive(process.pid)).collect()
+        self.gpus[gpu].processes.iter().cloned().chain(registered).collect()
+    }
+
+    /// Whether the VRAM of an ended process is still in use. The time counts from the first call that misses the process.
+    fn is_freeing(&self, pid: u32) -> bool {
+        let delay = self.delays.draw(self.delays.free_ms, pid.into());
+        let age = || {
+            lock_file(&format!("ended-{pid}"))
+                .metadata()?
+                .modified()
+                .map(|it| it.elapsed().unwrap_or_default())
+        };
+        !delay.is_zero() && age().is_ok_and(|it| it < delay)
     }
 
     pub fn used(&self, gpu: usize) -> u64 {
-        let processes = self.processes(gpu);
+        let mut processes = self.all_processes(gpu);
+        processes.retain(|it| it.ghost || is_alive(it.pid) || self.is_freeing(it.pid));
         let memory = processes.iter().filter_map(|process| process.memory);
         memory.fold(self.gpus[gpu].leaked, u64::saturating_add)
     }
+}
+
+/// Opens a file that all users of this driver share.
+fn lock_file(name: &str) -> File {
+    let path = library_dir().join("procs").join(name);
+    File::create_new(&path)
+        .or_else(|_| File::open(&path))
+        .expect("the directory `procs` is writable")
 }
 
 /// Whether the process is alive. A zombie is not, because it has already released its VRAM.

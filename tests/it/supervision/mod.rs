@@ -47,6 +47,7 @@ fn launch(job: u64, argv: &[&str]) -> Launch {
     Launch {
         scratch: Default::default(),
         port_guard: None,
+        hides_gpus: false,
         dirs: None,
         setup: None,
         attempt: attempt(job),

@@ -76,6 +76,18 @@ class RealLaunchers(ClusterTest):
     def test_accelerate_with_several_ranks_on_a_node(self):
         self.check(self.run_job("accelerate launch --multi_gpu --num_processes 2 train.py accelerate", *ASK, "--ranks", 4), 4)
 
+    # huggingface/accelerate#3576
+    def test_a_taken_port_does_not_hang_accelerate(self):
+        listen = "import socket, time; server = socket.create_server(('127.0.0.1', 29500)); time.sleep(900)"
+        self.addCleanup(self.cluster.spawn(*self.cluster.workers[1].prefix, "/usr/bin/python3", "-c", listen).kill)
+        line = "accelerate launch --multi_gpu --num_processes 2 {} train.py accelerate"
+        with self.assertRaisesRegex(AssertionError, "Add `--main_process_port 0`"):
+            self.run_job(line.format(""), *ASK, "--ranks", 4)
+        self.check(self.run_job(line.format("--main_process_port 0"), *ASK, "--ranks", 4), 4)
+        # A launcher that has only its own node is not stopped, although it prints the same warning.
+        alone = self.run_job(f"PET_NNODES=1 PET_NODE_RANK=0 PET_LOCAL_ADDR=127.0.0.1 {line.format('')}; sleep 8", *ASK, "--ranks", 4)
+        self.assertEqual((alone.count("rank 1 of 2"), "already in use" in alone), (2, True))
+
     def test_accelerate_with_one_gpu_on_a_node(self):
         self.check(self.run_job("accelerate launch train.py accelerate", *ASK, "--gpus", 2), 2)
 

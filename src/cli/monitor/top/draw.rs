@@ -136,7 +136,7 @@ fn gpu_cells(
     let total = gpu.total_memory_bytes;
     // Fall back to the allocated VRAM if the driver does not report usage.
     let used = gpu.used_memory_bytes.unwrap_or(total - gpu.available_memory_bytes);
-    let health = match gpu.state.as_str() {
+    let health = match crate::monitor::withhold::shown_state(gpu) {
         "HEALTHY" => Span::from("ok"),
         "QUARANTINED" => Span::from("QUARANTINED").red(),
         other => Span::from(other.to_owned()).yellow(),

@@ -46,7 +46,7 @@ function card(gpu, worker, jobs) {
   const { device_id: device, state, reason, vram_guard: guard } = gpu;
   const told = [[busyOf(gpu), "% busy"], [gpu.temperature_celsius, "°C"], [gpu.power_usage_watts, "W"]].filter(([value]) => Number.isFinite(value));
   return h(`li.card.${state.toLowerCase()}`, { key: device, title: gpu.uuid },
-    h("h3", {}, device, state !== "HEALTHY" && badge(state)),
+    h("h3", {}, device, state !== "HEALTHY" && badge(reason?.startsWith("waiting: ") ? "WAITING" : state)),
     reason && h("p.reason", {}, reason),
     vram(gpu),
     told.length > 0 && h("p.told", {}, told.map(([value, unit]) => h("span", {}, `${value} ${unit}`))),

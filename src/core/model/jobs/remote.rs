@@ -53,6 +53,9 @@ pub struct Remote {
     /// The log from which each task's results and curves are read. It can have wildcards and a sweep's placeholders.
     #[serde(default, skip_serializing_if = "is_default")]
     pub results: Option<String>,
+    /// Whether the job may open the device files of the worker's other GPUs, as NVIDIA's video libraries do.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub no_device_filter: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -175,6 +178,7 @@ pub(crate) static EMPTY: Remote = Remote {
     resume_output: None,
     file_times: None,
     results: None,
+    no_device_filter: false,
 };
 
 impl Remote {

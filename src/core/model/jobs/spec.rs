@@ -505,7 +505,8 @@ impl JobSpec {
         let is_like_shell = self.has_empty_directory()
             || self.subdirectory().is_some()
             || self.relays("stdin")
-            || self.relays("stdout");
+            || self.relays("stdout")
+            || self.remote().no_device_filter;
         self.required_capabilities()
             | if is_like_shell { Capabilities::SHELL } else { Capabilities::NONE }
             | if has_private_port { Capabilities::PRIVATE_PORTS } else { Capabilities::NONE }

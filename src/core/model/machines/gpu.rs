@@ -131,6 +131,8 @@ impl GpuRules {
 impl Gpu {
     /// The start of the reason of a [withheld](Self::withhold) GPU.
     pub const WITHHELD: &str = "withheld: ";
+    /// The start of the reason of a GPU that [waits](Self::wait) for its driver.
+    pub const WAITING: &str = "waiting: ";
     /// A worker that is drained for this reason closes the driver when its GPU jobs have ended, and withholds its GPUs for it.
     pub const MAINTENANCE: &str = "GPU maintenance (drigs worker maintain)";
 
@@ -145,6 +147,20 @@ impl Gpu {
             GpuHealth::Healthy => None,
             GpuHealth::Quarantined { reason } => reason.strip_prefix(Self::WITHHELD),
         }
+    }
+
+    /// Keeps new jobs off the GPU while its driver is busy. That is no fault, but is stored as a quarantine too.
+    pub fn wait(&mut self, reason: &str) {
+        self.health = GpuHealth::Quarantined { reason: format!("{}{reason}", Self::WAITING) };
+    }
+
+    pub fn is_waiting(&self) -> bool {
+        matches!(&self.health, GpuHealth::Quarantined { reason } if reason.starts_with(Self::WAITING))
+    }
+
+    /// Whether the GPU is quarantined, and neither withheld nor waiting.
+    pub fn has_fault(&self) -> bool {
+        !self.is_healthy() && !self.is_waiting() && self.withheld_for().is_none()
     }
 
     pub(crate) fn is_mig_slice(&self) -> bool {

@@ -25,7 +25,7 @@ pub(super) fn unavailable_gpus(
     let more: usize = causes.map(|(_, gpus)| gpus).sum();
     if more > 0 {
         lines.push(format!(
-            "and {} unavailable because of quarantine or VRAM in use",
+            "and {} unavailable because of quarantine, the driver or VRAM in use",
             counted(more, "more GPU")
         ));
     }
@@ -49,7 +49,7 @@ fn on_worker(state: &State, view: &View, class: &JobClass, id: WorkerId) -> Vec<
     for index in eligible.iter() {
         let (gpu, vram) = (&worker.gpus[index], &capacity.gpus[index]);
         match &gpu.health {
-            GpuHealth::Quarantined { reason } if gpu.withheld_for().is_some() => {
+            GpuHealth::Quarantined { reason } if !gpu.has_fault() => {
                 lines.push((format!("gpu-{} on {name} is {reason}", gpu.index), 1));
             }
             GpuHealth::Quarantined { reason } => {

@@ -46,6 +46,43 @@ fn no_preemption_if_foreign_vram_blocks_the_job() {
     );
 }
 
+#[test]
+fn no_second_job_is_preempted_while_the_driver_frees_a_gpu() {
+    check(
+        "worker a cpus 8 gpus 2xA100:80G
+         job early gpus 1 preemptible
+         follow
+         start 1.0.1
+         jobs-use a 1 70G
+         job urgent prio 9 gpus 1
+         plan
+         jobs-use a 1 0
+         gpus a waiting 1
+         plan
+         explain 2
+         gpus a quarantined 1
+         plan",
+        expect![[r#"
+            1.0 -> a gpu 0
+            1.0.1 started
+            1 wait: RESOURCES
+            a reserved for 2 until some time
+            GPUs of a updated
+            1 wait: RESOURCES
+            a reserved for 2 until some time
+            2: QUEUED RESOURCES
+              1 worker (a): insufficient GPUs (1 requested, 0 free)
+              gpu-1 on a is waiting: the driver is slow
+              1.0.1 is using 1 GPU, 1 CPU on a; no time limit
+              the start time is unknown: it depends on jobs without a time limit (--time)
+            GPUs of a updated
+            preempt 1.0.1
+            1 wait: RESOURCES
+            a reserved for 2 until 12:00:30
+        "#]],
+    );
+}
+
 /// Nearly every job exceeds its VRAM share slightly, because the CUDA context comes on top.
 #[test]
 fn preempting_a_job_above_its_share_frees_the_whole_gpu() {
@@ -167,7 +204,7 @@ fn explain_lists_unavailable_gpus_with_the_cause() {
               gpu-0 on w2 is quarantined: Xid 79
               gpu-0 on w3 is quarantined: Xid 79
               gpu-0 on w4 is quarantined: Xid 79
-              and 3 more GPUs unavailable because of quarantine or VRAM in use
+              and 3 more GPUs unavailable because of quarantine, the driver or VRAM in use
         "#]],
     );
 }

@@ -104,7 +104,9 @@ impl State {
             let has_fault = |it: &Gpu| {
                 let is_withheld = it.withheld_for().is_some()
                     && self.counters.feature_level >= crate::level::USABLE_GPUS_LEVEL;
-                !it.is_healthy() && !is_withheld
+                let is_waiting =
+                    it.is_waiting() && self.counters.feature_level >= crate::level::DRIVERS_LEVEL;
+                !it.is_healthy() && !is_withheld && !is_waiting
             };
             if has_fault(gpu) && !before.is_some_and(has_fault) {
                 events.push(NotificationEvent::GpuQuarantined {

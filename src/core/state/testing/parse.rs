@@ -184,6 +184,11 @@ pub(super) fn line(line: &str, state: &State, now: Timestamp) -> Line {
             let row = state.workers.get(&worker);
             let gpus = match words.take("quarantined") {
                 true => quarantine(&mut words, row.expect("the worker exists").gpus.clone()),
+                false if words.take("waiting") => {
+                    let mut gpus = row.expect("the worker exists").gpus.clone();
+                    gpus[words.parse::<usize>()].wait("the driver is slow");
+                    gpus
+                }
                 false => {
                     let name = row.map_or("none", |row| row.name.as_str()).to_owned();
                     gpus(&mut words, &name)

@@ -50,6 +50,8 @@ fn worker_and_gpu_events() {
     check(
         "worker a gpus 2xA100:80G
          worker a gpus 2xA100:80G
+         gpus a waiting 0
+         gpus a waiting 1
          gpus a quarantined 1
          gpus a quarantined 1
          gpus a 2xA100:80G
@@ -63,6 +65,8 @@ fn worker_and_gpu_events() {
          forget a
          told",
         expect![[r#"
+            GPUs of a updated
+            GPUs of a updated
             GPUs of a updated
             GPUs of a updated
             GPUs of a updated

@@ -160,6 +160,15 @@ fn no_time_limit_warning_is_due_before_or_after_the_command() {
 }
 
 #[test]
+fn a_waiting_gpu_causes_an_alert_only_when_it_is_quarantined() {
+    let mut world = cluster();
+    run(&mut world, "level 36; gpus a waiting 1; gpus a waiting 0");
+    assert_eq!(deliver(&mut world, "chat"), "");
+    run(&mut world, "gpus a quarantined 1");
+    assert_eq!(deliver(&mut world, "chat"), "a gpu 1");
+}
+
+#[test]
 fn admins_get_one_alert_for_each_failure() {
     let mut world = cluster();
     let admins = ["root@elsewhere.org".into()].into();

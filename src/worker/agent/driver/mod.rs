@@ -39,6 +39,8 @@ pub struct Work {
     pub gpus: Vec<String>,
     /// The GPU indices to put in the job's `CUDA_VISIBLE_DEVICES`. If `None`, that variable lists the GPUs' UUIDs instead.
     pub gpu_indices: Option<Vec<u32>>,
+    /// The N of each `/dev/nvidiaN` that a container gets.
+    pub gpu_minors: Vec<u8>,
     /// The VRAM allocated to the job on each of its GPUs, if it shares them with other jobs.
     pub vram: Option<Bytes>,
     pub cpus: MilliCpus,

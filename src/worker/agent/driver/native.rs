@@ -97,6 +97,7 @@ fn launch_with(
         setup: None,
         scratch: Default::default(),
         port_guard: None,
+        hides_gpus: false,
     }
 }
 
@@ -250,6 +251,7 @@ pub mod testing {
             own_volumes: Vec::new(),
             gpus: Vec::new(),
             gpu_indices: None,
+            gpu_minors: Vec::new(),
             vram: None,
             cpus: MilliCpus(2500),
             threads: None,

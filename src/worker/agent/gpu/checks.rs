@@ -1,7 +1,9 @@
-//! Decides when each GPU gets a [`Probe`], and keeps the answers.
+//! Decides when each GPU gets a [`Probe`], and keeps the answers. The driver creates one context at a time, and its other calls wait
+//! meanwhile, so the probes take turns.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use futures::future::BoxFuture;
 use tokio::{
     sync::{Notify, oneshot},
     time::Instant,
@@ -17,7 +19,18 @@ use drigs_core::model::{Gpu, GpuUuid, Problem, ProblemKind};
 #[derive(Debug, Default)]
 pub struct Checks {
     pub probe: Probe,
+    #[cfg(test)]
+    pub simulated: Option<super::simulation::Machine>,
     gpus: BTreeMap<GpuUuid, Check>,
+}
+
+/// A GPU that is to be checked.
+pub struct Subject<'a> {
+    pub gpu: &'a Gpu,
+    pub is_in_use: bool,
+    /// Whether no probe may start, because the driver has yet to say whether the GPU is in use.
+    pub is_delayed: bool,
+    pub is_assigned: bool,
 }
 
 #[derive(Debug, Default)]
@@ -30,6 +43,9 @@ struct Check {
     /// Whether the probe that is due has started: at any depth, and with a context.
     has_started: bool,
     has_started_fully: bool,
+    /// Whether a failed job waits for the probe that is due.
+    is_requested: bool,
+    started_at: Option<Instant>,
     running: Option<Running>,
     answer: Option<Answer>,
     repeat_at: Option<Instant>,
@@ -42,20 +58,17 @@ struct Running {
     _task: AbortOnDropHandle<()>,
 }
 
+/// After this time, a probe no longer holds up those of other GPUs.
+const MAX_TURN: Duration = Duration::from_secs(10);
 const REPEAT_UNUSABLE: Duration = Duration::from_secs(10);
 /// It is long, because jobs wait for a probe.
 const REPEAT_UNKNOWN: Duration = Duration::from_secs(600);
 
 impl Checks {
-    /// Collects the answers, and starts the probes that are due. `gpus` are those to check, each with whether it is in use.
-    pub fn update(
-        &mut self,
-        gpus: &[(&Gpu, bool)],
-        snapshot: &GpuSnapshot,
-        on_answer: &Arc<Notify>,
-    ) {
-        self.gpus.retain(|uuid, _| gpus.iter().any(|(it, _)| it.uuid == *uuid));
-        for (gpu, is_in_use) in gpus {
+    /// Collects the answers, and starts a probe that is due.
+    pub fn update(&mut self, gpus: &[Subject], snapshot: &GpuSnapshot, on_answer: &Arc<Notify>) {
+        self.gpus.retain(|uuid, _| gpus.iter().any(|it| it.gpu.uuid == *uuid));
+        for Subject { gpu, is_in_use, .. } in gpus {
             let check = self.gpus.entry(gpu.uuid.clone()).or_default();
             check.is_in_use = *is_in_use;
             let before = check.verdict();
@@ -78,29 +91,63 @@ impl Checks {
                     warn!(gpu = %gpu.uuid, cause, "GPU is quarantined")
                 }
             }
-            let depth = match is_in_use {
-                _ if check.running.is_some() || check.has_started_fully => continue,
-                true if check.has_started => continue,
-                true => Depth::Versions,
-                // As in a job's environment.
-                false if snapshot.order_is_certain => Depth::Context(gpu.index.to_string()),
-                false => Depth::Context(gpu.uuid.to_string()),
-            };
-            check.start(self.probe.clone(), depth, on_answer.clone());
         }
+        let has_turn = |it: &Check| {
+            it.running.is_some() && it.started_at.is_some_and(|at| at.elapsed() < MAX_TURN)
+        };
+        if !self.gpus.values().any(has_turn) {
+            self.start_next(gpus, snapshot, on_answer.clone());
+        }
+    }
+
+    /// Prefers the probes for which a job or a quarantined GPU waits, and among them the GPU whose last turn is longest ago.
+    fn start_next(&mut self, gpus: &[Subject], snapshot: &GpuSnapshot, on_answer: Arc<Notify>) {
+        let all = gpus.iter().filter(|it| !it.is_delayed).map(|it| (it, &self.gpus[&it.gpu.uuid]));
+        let due = all.filter(|(_, check)| check.running.is_none() && check.is_due());
+        let next = due.min_by_key(|(subject, check)| {
+            let is_awaited =
+                subject.is_assigned || check.is_requested || check.verdict() != Verdict::Usable;
+            (!is_awaited, check.started_at)
+        });
+        let Some((Subject { gpu, is_in_use, .. }, _)) = next else { return };
+        let depth = match is_in_use {
+            true => Depth::Versions,
+            // As in a job's environment.
+            false if snapshot.order_is_certain => Depth::Context(gpu.index.to_string()),
+            false => Depth::Context(gpu.uuid.to_string()),
+        };
+        let (run, (sender, answer)) = (self.run(depth), oneshot::channel());
+        let task = drigs_client::spawn(async move {
+            let _ = sender.send(run.await);
+            on_answer.notify_one();
+        });
+        let check = self.gpus.get_mut(&gpu.uuid).expect("it was just found");
+        let is_full = !is_in_use;
+        (check.has_started, check.has_started_fully) = (true, is_full);
+        (check.is_requested, check.started_at) = (false, Some(Instant::now()));
+        check.running = Some(Running { answer, is_full, _task: AbortOnDropHandle::new(task) });
+    }
+
+    fn run(&self, depth: Depth) -> BoxFuture<'static, Answer> {
+        #[cfg(test)]
+        if let Some(machine) = self.simulated.clone() {
+            return Box::pin(machine.probe(depth));
+        }
+        let probe = self.probe.clone();
+        Box::pin(async move { probe.run(&depth).await })
     }
 
     /// Makes a probe due, unless the last one got no answer from the driver. Each failed job would then wait for the timeout.
     pub fn request(&mut self, gpu: &GpuUuid) {
         let check = self.gpus.get_mut(gpu);
-        check
-            .filter(|it| !matches!(it.answer, Some(Err(Error::Other(_)))))
-            .into_iter()
-            .for_each(Check::request);
+        if let Some(check) = check.filter(|it| !matches!(it.answer, Some(Err(Error::Other(_))))) {
+            check.request();
+            check.is_requested = true;
+        }
     }
 
     pub fn is_pending(&self, gpu: &GpuUuid) -> bool {
-        self.gpus.get(gpu).is_some_and(|it| it.running.is_some() || !it.has_started)
+        self.gpus.get(gpu).is_some_and(|it| it.running.is_some() || it.is_due())
     }
 
     /// Returns why a GPU is unusable, with the remedy. A GPU in use gets no probe, so it shares the others' errors of the whole machine.
@@ -137,14 +184,8 @@ impl Check {
         (self.has_started, self.has_started_fully, self.repeat_at) = (false, false, None);
     }
 
-    fn start(&mut self, probe: Probe, depth: Depth, on_answer: Arc<Notify>) {
-        let ((sender, answer), is_full) = (oneshot::channel(), depth != Depth::Versions);
-        let task = drigs_client::spawn(async move {
-            let _ = sender.send(probe.run(&depth).await);
-            on_answer.notify_one();
-        });
-        (self.has_started, self.has_started_fully) = (true, is_full);
-        self.running = Some(Running { answer, is_full, _task: AbortOnDropHandle::new(task) });
+    fn is_due(&self) -> bool {
+        if self.is_in_use { !self.has_started } else { !self.has_started_fully }
     }
 
     /// Takes the answer of a finished probe. Returns whether that probe has loaded CUDA's library.

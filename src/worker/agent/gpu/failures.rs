@@ -1,13 +1,14 @@
-//! Delays reporting a GPU job's failure until the next poll of the GPU driver, which shows whether a faulty GPU or another process
+//! Delays reporting a GPU job's failure until the next reading of its GPUs, which shows whether a faulty GPU or another process
 //! caused it.
 
 use super::checks::Checks;
 use super::fault_history::{Fault, FaultHistory};
 use super::guard::Tenant;
+use super::releases::Releases;
 use crate::data::{attempt_dir::Exit, symptom::Symptom};
 use crate::system::clock::BootTime;
-use crate::system::gpu::GpuSnapshot;
-use drigs_core::model::{AttemptId, EndReason, Ending, Millis};
+use crate::system::gpu::{GpuSnapshot, delay::MAX_DELAY};
+use drigs_core::model::{AttemptId, EndReason, Ending, GpuGrant};
 
 #[derive(Debug, Default)]
 pub struct PendingFailures(Vec<Failure>);
@@ -21,11 +22,6 @@ struct Failure {
     since: BootTime,
 }
 
-/// Maximum time for which reporting a failed attempt is delayed to wait for the next poll of the GPU driver.
-const POLL_TIMEOUT: Millis = Millis::from_secs(3);
-/// Maximum delay in reporting a failed attempt whose GPU is suspected of leaking VRAM. If the leak is confirmed in that time, the
-/// failure can be blamed on the GPU instead of the job.
-const LEAK_TIMEOUT: Millis = Millis::from_secs(10);
 const VRAM_TAKEN: &str = "other processes used VRAM that was allocated to the job";
 
 impl PendingFailures {
@@ -71,15 +67,20 @@ impl PendingFailures {
         snapshot: &GpuSnapshot,
         history: &FaultHistory,
         checks: &Checks,
+        releases: &Releases,
     ) -> Vec<(AttemptId, Ending)> {
-        let now = BootTime::now();
         let is_ready = |failure: &mut Failure| {
-            let waited = now.since(failure.since);
-            match failure.tenant.gpus.iter().any(|grant| snapshot.suspected.contains(&grant.gpu)) {
-                _ if failure.tenant.gpus.iter().any(|it| checks.is_pending(&it.gpu)) => false,
-                true => waited > LEAK_TIMEOUT,
-                false => snapshot.looked_at > failure.since || waited > POLL_TIMEOUT,
-            }
+            // The job's own VRAM must be gone, or it could be taken for that of others.
+            let lacked_vram =
+                failure.may_lack_vram || failure.outcome.reason == EndReason::OutOfMemoryGpu;
+            let is_known = |GpuGrant { gpu, .. }: &GpuGrant| {
+                snapshot.reading(gpu).is_some_and(|it| it.read_at >= failure.since)
+                    && !checks.is_pending(gpu)
+                    && (!lacked_vram || releases.is_settled(gpu))
+            };
+            failure.tenant.gpus.iter().all(is_known)
+                || Fault::current(&failure.tenant, snapshot).next().is_some()
+                || BootTime::now().since(failure.since) > MAX_DELAY
         };
         self.0
             .extract_if(.., is_ready)
@@ -119,6 +120,10 @@ impl Failure {
         } else if lacked_vram && is_starved {
             outcome.blameless = true;
             outcome.append_message(VRAM_TAKEN);
+        } else if tenant.gpus.iter().any(|it| snapshot.delays.contains_key(&it.gpu)) {
+            outcome.append_message(
+                "the driver has not responded since, so a fault of the GPU is possible",
+            );
         }
         (tenant.attempt, outcome)
     }
@@ -129,10 +134,12 @@ mod tests {
     use expect_test::expect;
 
     use super::*;
-    use crate::agent::gpu::guard::testing::{reading, tenants};
+    use crate::agent::gpu::guard::{
+        Reading,
+        testing::{reading, tenants},
+    };
     use crate::data::{attempt_dir::Ended, symptom::Finding};
-    use crate::system::gpu::nvml::DRIVER_TIMEOUT;
-    use drigs_core::model::{Bytes, Gpu, GpuHealth, GpuUuid, Timestamp};
+    use drigs_core::model::{Bytes, Gpu, GpuHealth, GpuUuid, Millis, Timestamp};
 
     /// Returns job 1's outcome after a series of one-second polls of GPU `a`. Each step is a reading, `lost`, `silent` (the
     /// driver hangs), `removed`, or `exits` (the job ends).
@@ -149,10 +156,11 @@ mod tests {
                     continue;
                 }
                 "lost" => GpuHealth::Quarantined { reason: String::from("it is lost") },
-                "silent" => GpuHealth::Quarantined { reason: DRIVER_TIMEOUT.to_owned() },
                 _ => GpuHealth::Healthy,
             };
-            let is_readable = health == GpuHealth::Healthy && poll != "removed";
+            let is_readable =
+                health == GpuHealth::Healthy && !["removed", "silent"].contains(&poll);
+            let read_at = began + Millis::from_secs(60 + second);
             let gpu = Gpu {
                 uuid: GpuUuid::from("a"),
                 index: 0,
@@ -164,12 +172,17 @@ mod tests {
             let snapshot = GpuSnapshot {
                 gpus: (poll != "removed").then_some(gpu).into_iter().collect(),
                 cards: [(GpuUuid::from("a"), String::from("card"))].into(),
-                readings: is_readable.then(|| reading("a", poll)).into_iter().collect(),
+                readings: is_readable
+                    .then(|| Reading { read_at, ..reading("a", poll) })
+                    .into_iter()
+                    .collect(),
                 looked_at: began + Millis::from_secs(second),
                 ..GpuSnapshot::default()
             };
             history.record(&tenants, &snapshot);
-            for (_, outcome) in failures.diagnose(&snapshot, &history, &Checks::default()) {
+            for (_, outcome) in
+                failures.diagnose(&snapshot, &history, &Checks::default(), &Releases::default())
+            {
                 let blame = if outcome.blameless { ", blameless" } else { "" };
                 output += &format!(" -> {}{blame}\n", outcome.reason);
             }
@@ -206,12 +219,16 @@ mod tests {
             "1:1G, removed, exits, removed",
             "1:1G, removed, 1:0, exits, 1:0",
             "1:1G, silent, 1:1G, exits, 1:0",
+            "1:1G, exits, silent, silent, 1:0",
+            "1:1G, exits, silent, silent, lost",
         ];
         expect![[r#"
             1:1G, lost, 1:0, 1:0, exits, 1:0 -> GPU_FAULT
             1:1G, removed, exits, removed -> GPU_FAULT
             1:1G, removed, 1:0, exits, 1:0 -> GPU_FAULT
             1:1G, silent, 1:1G, exits, 1:0 -> EXIT
+            1:1G, exits, silent, silent, 1:0 -> EXIT
+            1:1G, exits, silent, silent, lost -> GPU_FAULT
         "#]]
         .assert_eq(&shown.map(|polls| diagnose("1:all", None, polls)).concat());
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::guard::{Reading, Tenant};
 use crate::system::clock::BootTime;
-use crate::system::gpu::{GpuSnapshot, nvml};
+use crate::system::gpu::GpuSnapshot;
 use drigs_core::model::{AttemptId, Bytes, GpuHealth, Millis};
 
 /// The GPU faults and VRAM pressure seen during each running attempt.
@@ -48,10 +48,6 @@ const REMOVED: &str = "the GPU was removed while the job was using it";
 impl FaultHistory {
     pub fn record(&mut self, tenants: &[Tenant], snapshot: &GpuSnapshot) {
         self.attempts.retain(|attempt, _| tenants.iter().any(|tenant| tenant.attempt == *attempt));
-        // While the whole driver hangs, the snapshot says nothing about individual GPUs.
-        if snapshot.looked_at <= self.polled_at {
-            return;
-        }
         self.polled_at = snapshot.looked_at;
         for tenant in tenants {
             self.attempts.entry(tenant.attempt).or_default().record(tenant, snapshot);
@@ -78,13 +74,12 @@ impl AttemptHistory {
         let is_starved = |reading: &Reading| reading.blind.is_none() && tenant.is_starved(reading);
         self.starved_at = any(&is_starved).or(self.starved_at);
         self.full_at = any(&|reading| reading.free < MIN_FREE_VRAM).or(self.full_at);
-        let fault = Fault::current(tenant, snapshot).find(|fault| nvml::has_failed(&fault.reason));
-        self.fault = fault.or(self.fault.take());
+        self.fault = Fault::current(tenant, snapshot).next().or(self.fault.take());
     }
 }
 
 impl Fault {
-    /// Returns the current faults of an attempt's GPUs.
+    /// Returns the faults that the driver has reported for an attempt's GPUs.
     pub fn current<'a>(
         tenant: &'a Tenant,
         snapshot: &'a GpuSnapshot,

@@ -6,6 +6,7 @@ use std::{
     mem,
 };
 
+use crate::system::clock::BootTime;
 use crate::system::gpu::snapshot::{Owner, Trace};
 pub use crate::system::gpu::snapshot::{Reading, User};
 use crate::system::process::Process;
@@ -49,6 +50,7 @@ struct Violations {
     is_warned: bool,
     /// Number of consecutive polls in which the attempt exceeded its VRAM limit.
     polls_over: u32,
+    counted_at: Option<BootTime>,
     /// The GPUs outside the attempt's allocation that it has used and has already been warned about.
     warned_gpus: BTreeSet<GpuUuid>,
 }
@@ -139,7 +141,11 @@ impl Violations {
         let (used, gpu) = (tenant.uses(reading), &reading.gpu);
         let share = tenant.share_of(reading)?;
         let limit = limit(share);
-        self.polls_over = if used > limit { self.polls_over + 1 } else { 0 };
+        if used <= limit {
+            (self.polls_over, self.counted_at) = (0, None);
+        } else if reading.follows(self.counted_at) {
+            (self.polls_over, self.counted_at) = (self.polls_over + 1, Some(reading.read_at));
+        }
         let must_stop = self.polls_over >= MAX_POLLS_OVER
             || self.polls_over > 0 && reading.free < unused_shares(tenant, all, reading);
         if must_stop && mode == Mode::Enforce {
@@ -224,7 +230,11 @@ impl Tenant {
         let others = match reading.blind {
             Some(_) => reading.used,
             None => {
-                reading.unclaimed + reading.used_by(|it| it.owner != Owner::Nobody && !self.has(it))
+                // A process that the driver holds up may be the attempt's own.
+                let is_other = |it: &User| {
+                    !matches!(it.owner, Owner::Nobody | Owner::Unknown) && !self.has(it)
+                };
+                reading.unclaimed + reading.used_by(is_other)
             }
         };
         // The scheduler allocates a GPU as a whole even if a desktop session uses it.
@@ -236,8 +246,12 @@ impl Tenant {
 /// Test helpers that build GPU allocations and readings from short strings.
 #[cfg(test)]
 pub(super) mod testing {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
     use super::*;
 
+    /// Each reading is at least a second after the previous one.
+    static SECONDS: AtomicU64 = AtomicU64::new(0);
     const TOTAL: Bytes = Bytes::from_gib(40);
 
     fn bytes(text: &str) -> Bytes {
@@ -268,7 +282,7 @@ pub(super) mod testing {
                 "x" => Owner::Stranger,
                 job => Owner::Job(Trace::Nonce(job.to_owned())),
             };
-            User { owner, memory: (memory != "?").then(|| bytes(memory)) }
+            User { owner, is_dying: false, memory: (memory != "?").then(|| bytes(memory)) }
         };
         let (nameless, named): (Vec<&str>, Vec<&str>) =
             text.split_whitespace().partition(|word| word.starts_with('?'));
@@ -278,7 +292,18 @@ pub(super) mod testing {
         let used = Bytes(used.chain(nameless).sum());
         let blind = users.iter().any(|user| user.memory.is_none()).then_some("unknown usage");
         let (gpu, free, unclaimed) = (GpuUuid::from(gpu), TOTAL - used, Bytes(0));
-        Reading { gpu, total: TOTAL, used, free, users, desktop: Bytes(0), unclaimed, blind }
+        let read_at = BootTime(SECONDS.fetch_add(1, Ordering::Relaxed) * 1000);
+        Reading {
+            gpu,
+            read_at,
+            total: TOTAL,
+            used,
+            free,
+            users,
+            desktop: Bytes(0),
+            unclaimed,
+            blind,
+        }
     }
 }
 

@@ -6,7 +6,10 @@ mod fault_history;
 pub mod guard;
 pub(super) mod idle;
 mod policy;
+mod releases;
 mod reported;
+#[cfg(test)]
+mod simulation;
 mod unclaimed;
 pub(crate) mod unused;
 
@@ -28,21 +31,24 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
-use self::checks::Checks;
+use self::checks::{Checks, Subject};
 use self::failures::PendingFailures;
 use self::fault_history::FaultHistory;
 use self::guard::{Guard, Mode, Reading, Tenant, User, Verdict};
 use self::policy::Policy;
+use self::releases::Releases;
 pub use self::reported::ReportedGpus;
 use self::unclaimed::Unclaimed;
 use crate::data::attempt_dir::Exit;
 use crate::system::account::{Account, RunAs};
+use crate::system::clock::BootTime;
 use crate::system::gpu::{
-    GpuSnapshot, device_groups, fake::Fake, nvml, nvml::Owner, simulated::Simulated,
+    GpuSnapshot, delay::Delay, device_groups, fake::Fake, nvml, simulated::Simulated,
+    snapshot::Owner,
 };
 use drigs_core::model::{
-    AttemptId, CudaVersion, Ending, Gpu, GpuGrant, GpuHealth, GpuRules, GpuUsage, GpuUuid, Problem,
-    VramGuard,
+    AttemptId, CudaVersion, Ending, Gpu, GpuGrant, GpuHealth, GpuRules, GpuUsage, GpuUuid, Millis,
+    Problem, VramGuard,
 };
 
 /// The source of a worker's GPUs.
@@ -73,6 +79,7 @@ pub struct Gpus {
     history: FaultHistory,
     failures: PendingFailures,
     unclaimed: Unclaimed,
+    releases: Releases,
     policy: Policy,
     checks: Checks,
     /// Makes the watcher close the driver.
@@ -83,6 +90,10 @@ pub struct Gpus {
 
 /// Maximum time that a starting worker waits for the first driver poll. GPUs found later are reported then.
 const FIRST_POLL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same for a worker that would otherwise register without GPUs.
+const FIRST_INVENTORY_TIMEOUT: Duration = Duration::from_secs(6);
+/// A shorter wait for freed VRAM is usual, and is not reported.
+const USUAL_RELEASE: Millis = Millis::from_secs(2);
 /// The CUDA version of simulated GPUs. `--label` can set another.
 const SIMULATED_CUDA: CudaVersion = CudaVersion { major: 13, minor: 0 };
 
@@ -104,16 +115,23 @@ impl Gpus {
             Inventory::Auto => None,
             Inventory::Fake(fake) => Some(fake.install(data_dir, worker)?),
         };
-        let mut fixed = Gpus::fixed(Vec::new());
-        fixed.checks.probe.library.clone_from(&library);
-        let (watcher, mut snapshot) = nvml::Watcher::new(library, data_dir, boot_id);
+        let mut gpus =
+            Gpus::watch(nvml::Driver::new(library.clone()), guard, data_dir, boot_id).await;
+        gpus.checks.probe.library = library;
+        Ok(gpus)
+    }
+
+    async fn watch(driver: nvml::Driver, guard: Mode, data_dir: &Path, boot_id: &str) -> Gpus {
+        let (watcher, mut snapshot) = nvml::Watcher::new(driver, data_dir, boot_id);
         let must_close = watcher.must_close.clone();
         let poll_now = Arc::new(Notify::new());
         let watcher = AbortOnDropHandle::new(drigs_client::spawn(watcher.run(poll_now.clone())));
         // After a timeout, the snapshot still holds the GPUs from the worker's previous run.
-        let _ = timeout(FIRST_POLL_TIMEOUT, snapshot.changed()).await;
-        let guard = Guard::new(guard);
-        Ok(Gpus { snapshot, poll_now, guard, must_close, watcher: Some(watcher), ..fixed })
+        let is_new = snapshot.borrow().gpus.is_empty();
+        let limit = if is_new { FIRST_INVENTORY_TIMEOUT } else { FIRST_POLL_TIMEOUT };
+        let _ = timeout(limit, snapshot.changed()).await;
+        let (guard, watcher) = (Guard::new(guard), Some(watcher));
+        Gpus { snapshot, poll_now, guard, must_close, watcher, ..Gpus::fixed(Vec::new()) }
     }
 
     fn fixed(gpus: Vec<Gpu>) -> Gpus {
@@ -131,6 +149,7 @@ impl Gpus {
             history: FaultHistory::default(),
             failures: PendingFailures::default(),
             unclaimed: Unclaimed::default(),
+            releases: Releases::default(),
             policy: Policy::default(),
             checks: Checks::default(),
             must_close: Arc::default(),
@@ -160,47 +179,93 @@ impl Gpus {
         (self.policy.rules, self.policy.maintenance) = (Some(rules.clone()), maintenance);
     }
 
-    /// Advances the CUDA checks and the maintenance. `held` lists the GPUs of the attempts that have started.
-    pub(crate) fn update<'a>(&mut self, held: impl Iterator<Item = (AttemptId, &'a GpuUuid)>) {
-        let held = Vec::from_iter(held);
+    /// Advances the CUDA checks and the maintenance. `held` lists the GPUs of the attempts that have started, and `assigned` those of all.
+    pub(crate) fn update<'a>(
+        &mut self,
+        held: impl Iterator<Item = (AttemptId, &'a GpuUuid)>,
+        assigned: impl Iterator<Item = &'a GpuGrant>,
+    ) {
+        if self.watcher.is_none() {
+            return;
+        }
+        let (held, assigned) = (Vec::from_iter(held), Vec::from_iter(assigned));
         let must_close = self.policy.maintenance && held.is_empty();
         if self.must_close.swap(must_close, Ordering::Relaxed) != must_close {
             self.poll_now.notify_one();
         }
         let snapshot = self.snapshot.borrow();
-        let is_in_use = |gpu: &Gpu| {
+        let is_held =
+            |gpu: &GpuUuid| held.iter().any(|(id, it)| *it == gpu && !self.failures.contains(*id));
+        self.releases.record(&snapshot, &is_held);
+        let is_enabled = self.policy.checks_cuda() && !must_close && !snapshot.is_closed;
+        let is_offered =
+            |it: &&Gpu| is_enabled && it.is_healthy() && self.policy.withholds(it).is_none();
+        let subjects = snapshot.gpus.iter().filter(is_offered).map(|gpu| {
             let has_foreign = |it: &GpuUsage| {
                 it.gpu == gpu.uuid && it.foreign - it.desktop > Gpu::idle_allowance(gpu.memory)
             };
-            held.iter().any(|(id, it)| **it == gpu.uuid && !self.failures.contains(*id))
-                || snapshot.usage.iter().any(has_foreign)
-        };
-        let is_enabled = self.policy.checks_cuda() && !must_close && !snapshot.is_closed;
-        let offered = snapshot
-            .gpus
-            .iter()
-            .filter(|it| is_enabled && it.is_healthy() && self.policy.withholds(it).is_none());
-        self.checks.update(
-            &Vec::from_iter(offered.map(|it| (it, is_in_use(it)))),
-            &snapshot,
-            &self.poll_now,
-        );
+            let is_in_use = is_held(&gpu.uuid)
+                || self.releases.delay(&gpu.uuid).is_some()
+                || snapshot.usage.iter().any(has_foreign);
+            Subject {
+                gpu,
+                is_in_use,
+                is_delayed: snapshot.delays.contains_key(&gpu.uuid)
+                    || !is_in_use && !self.releases.is_settled(&gpu.uuid),
+                is_assigned: assigned.iter().any(|it| it.gpu == gpu.uuid),
+            }
+        });
+        self.checks.update(&Vec::from_iter(subjects), &snapshot, &self.poll_now);
     }
 
-    /// Whether a job on these GPUs must wait for a CUDA check.
-    pub(crate) fn is_checking(&self, grants: &[GpuGrant]) -> bool {
-        grants.iter().any(|it| self.checks.is_pending(&it.gpu))
+    /// Whether a job on these GPUs must wait: for their driver, for an earlier job's VRAM, or for a CUDA check.
+    pub(crate) fn must_wait(&self, grants: &[GpuGrant]) -> bool {
+        let is_pending = |GpuGrant { gpu, .. }: &GpuGrant| {
+            let is_late =
+                self.snapshot.borrow().delays.contains_key(gpu) || !self.releases.is_settled(gpu);
+            match is_late {
+                true => self.removed(grants).is_none() && self.obstacle(grants).is_none(),
+                false => self.checks.is_pending(gpu),
+            }
+        };
+        grants.iter().any(is_pending)
     }
 
     /// Returns why a job cannot have these GPUs, which the leader did not know when it placed the job.
     pub(crate) fn obstacle(&self, grants: &[GpuGrant]) -> Option<String> {
         let snapshot = self.snapshot.borrow();
         let is_granted = |gpu: &&Gpu| grants.iter().any(|it| it.gpu == gpu.uuid);
-        snapshot.gpus.iter().filter(is_granted).find_map(|gpu| {
-            let withheld = self.policy.withholds(gpu).map(|it| format!("{}{it}", Gpu::WITHHELD));
-            let cause = withheld.or_else(|| self.checks.fault(&gpu.uuid))?;
-            Some(format!("GPU {}: {cause}", gpu.index))
+        let judged = snapshot.gpus.iter().filter(is_granted).map(|it| self.judge(it, &snapshot));
+        judged.filter(|it| !it.is_waiting()).find_map(|gpu| match gpu.health {
+            GpuHealth::Healthy => None,
+            GpuHealth::Quarantined { reason } => Some(format!("GPU {}: {reason}", gpu.index)),
         })
+    }
+
+    /// Returns why the guard would not stop a job that uses the GPUs of others.
+    pub(crate) fn guard_gap(&self) -> Option<&'static str> {
+        self.snapshot.borrow().readings.iter().find_map(|it| self.guard.unenforced_reason(it))
+    }
+
+    /// Returns the GPU with the health that the scheduler is told.
+    fn judge(&self, gpu: &Gpu, snapshot: &GpuSnapshot) -> Gpu {
+        let mut gpu = gpu.clone();
+        let is_unusual = |it: &Delay| BootTime::now().since(it.since) >= USUAL_RELEASE;
+        let delay = snapshot.delays.get(&gpu.uuid).copied();
+        let delay = delay.or_else(|| self.releases.delay(&gpu.uuid).filter(is_unusual));
+        if let Some(reason) =
+            snapshot.is_closed.then_some(Gpu::MAINTENANCE).or(self.policy.withholds(&gpu))
+        {
+            gpu.withhold(reason);
+        } else if let Some(reason) = self.checks.fault(&gpu.uuid) {
+            gpu.health = GpuHealth::Quarantined { reason };
+        } else if let Some(delay) = delay.filter(|_| gpu.is_healthy()) {
+            match delay.overdue() {
+                Some(reason) => gpu.health = GpuHealth::Quarantined { reason: reason.to_owned() },
+                None => gpu.wait(delay.cause.describe()),
+            }
+        }
+        gpu
     }
 
     pub(crate) fn add_device_groups(&self, account: &mut Account) {
@@ -218,16 +283,8 @@ impl Gpus {
     pub fn offer<'a>(&self, held: impl Iterator<Item = (AttemptId, &'a GpuUuid)>) -> GpuSnapshot {
         let mut snapshot = self.now();
         quarantine_repartitioned(&mut snapshot, held);
-        let is_closed = snapshot.is_closed || self.watcher.is_none() && self.policy.maintenance;
-        for gpu in &mut snapshot.gpus {
-            if let Some(reason) =
-                is_closed.then_some(Gpu::MAINTENANCE).or(self.policy.withholds(gpu))
-            {
-                gpu.withhold(reason);
-            } else if let Some(reason) = self.checks.fault(&gpu.uuid) {
-                gpu.health = GpuHealth::Quarantined { reason };
-            }
-        }
+        snapshot.is_closed |= self.watcher.is_none() && self.policy.maintenance;
+        snapshot.gpus = snapshot.gpus.iter().map(|it| self.judge(it, &snapshot)).collect();
         snapshot
     }
 
@@ -261,7 +318,9 @@ impl Gpus {
                 Some(reason) => VramGuard::Unenforced { why: reason.to_owned() },
                 None => VramGuard::Enforced,
             };
-            let foreign = (usage.foreign + reading.unclaimed).min(usage.used);
+            let is_settled = self.releases.is_settled(&reading.gpu);
+            let unclaimed = if is_settled { reading.unclaimed } else { Default::default() };
+            let foreign = (usage.foreign + unclaimed).min(usage.used);
             GpuUsage { guard: Some(guard), foreign, ..usage }
         };
         snapshot.usage.into_iter().zip(&snapshot.readings).map(guarded).collect()
@@ -298,6 +357,7 @@ impl Gpus {
         }
         self.poll_now.notify_one();
         let grants = tenant.gpus.clone();
+        grants.iter().for_each(|it| self.releases.on_exit(&it.gpu));
         let outcome = self.failures.defer(tenant, exit);
         // A container or a setup command fails at the start if the driver is broken.
         if outcome.as_ref().is_none_or(|it| it.reason == drigs_core::model::EndReason::StartFailed)
@@ -310,7 +370,7 @@ impl Gpus {
     /// Returns the outcomes of failed attempts that are now ready to report. A failure is held back until a poll of the GPU driver
     /// can show whether a GPU fault caused it.
     pub fn take_outcomes(&mut self) -> Vec<(AttemptId, Ending)> {
-        self.failures.diagnose(&self.now(), &self.history, &self.checks)
+        self.failures.diagnose(&self.now(), &self.history, &self.checks, &self.releases)
     }
 }
 

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::guard::{Reading, Tenant};
-use crate::system::gpu::nvml::Owner;
+use crate::system::{clock::BootTime, gpu::snapshot::Owner};
 use drigs_core::model::{Bytes, GpuUuid};
 
 /// Estimates, for each GPU, the VRAM that is in use but has no known owner.
@@ -15,6 +15,7 @@ pub struct Unclaimed(BTreeMap<GpuUuid, Estimate>);
 struct Estimate {
     /// For each recent reading of one GPU, the amount of used VRAM whose owning process is unknown.
     polls: VecDeque<Bytes>,
+    counted_at: Option<BootTime>,
     confirmed: Bytes,
 }
 
@@ -51,6 +52,11 @@ impl Estimate {
             self.confirmed = self.confirmed.min(rest);
             return;
         }
+        if !reading.follows(self.counted_at) {
+            self.confirmed = self.confirmed.min(rest);
+            return;
+        }
+        self.counted_at = Some(reading.read_at);
         self.polls.push_back(rest);
         if self.polls.len() > MIN_POLLS {
             self.polls.pop_front();

@@ -28,8 +28,8 @@ use crate::system::env::{INTERACTIVE, SERVICE_PORT, SERVICE_PREFIX};
 use crate::system::{self, machine, nccl};
 use drigs_client::{api::services::path_prefix, spec::container_home};
 use drigs_core::model::{
-    Assignment, Backend, Bytes, Capabilities, CudaVersion, DatasetSource, EndReason, Ending, Files,
-    LostAfter, Millis, UserName, submit_context,
+    Assignment, Backend, Bytes, Capabilities, Collect as _, CudaVersion, DatasetSource, EndReason,
+    Ending, Files, JobSpec, LostAfter, Millis, UserName, submit_context,
 };
 
 pub struct LaunchBuilder {
@@ -203,7 +203,6 @@ impl LaunchBuilder {
                 outcome_now(EndReason::NodeLost, &message)
             })?;
         }
-        // Restrict the job to its own GPUs where possible, which changes their indices inside the job.
         let snapshot = gpus.now();
         let ranks = work.gang.as_ref().map_or(1, |it| it.ranks);
         work.threads =
@@ -222,12 +221,7 @@ impl LaunchBuilder {
             setup.cuda = Some(target)
                 .filter(|it| !it.gpus.is_empty() && it.min_cuda != Some(CudaVersion::NONE));
         }
-        let is_enforced = self.config.vram_guard == Mode::Enforce;
-        let minors = snapshot.minors_of(&work.gpus).filter(|_| is_enforced);
-        let is_restricted = docker.is_some()
-            || minors.is_some_and(|minors| self.groups.restrict_gpus(*attempt, &minors));
-        let visible = if is_restricted { Visibility::OwnGpus } else { Visibility::AllGpus };
-        work.gpu_indices = self.config.gpu_ids.indices(&work.gpus, &snapshot, visible);
+        let hides_gpus = self.isolate(&mut work, spec, gpus, docker.is_some())?;
 
         let is_required = !(self.is_personal || self.config.single_user);
         let guard =
@@ -289,7 +283,7 @@ impl LaunchBuilder {
         if spec.remote().interactive && !launch.is_standby() {
             launch.env.insert(INTERACTIVE.to_owned(), String::from("1"));
         }
-        launch.run_lease = assignment.run_lease;
+        (launch.run_lease, launch.hides_gpus) = (assignment.run_lease, hides_gpus);
         if self.protection == Some(true) {
             launch.scratch = self.scratch.plan(&self.cluster, spec, &launch);
         }
@@ -304,6 +298,45 @@ impl LaunchBuilder {
             launch.hooks = self.config.hooks.clone();
         }
         Ok(self.groups.confine(launch))
+    }
+
+    /// Restricts the job to its own GPUs where possible, which changes their indices inside the job. Returns whether the job has
+    /// GPUs, and cannot open others.
+    fn isolate(
+        &self,
+        work: &mut Work,
+        spec: &JobSpec,
+        gpus: &Gpus,
+        in_docker: bool,
+    ) -> Result<bool, Ending> {
+        let snapshot = gpus.now();
+        let (own, all) =
+            (snapshot.minors_of(&work.gpus), snapshot.minors.values().copied().into_set());
+        let has_others = !work.gpus.is_empty()
+            && own.as_ref().is_some_and(|own| all.iter().any(|it| !own.contains(it)));
+        let filtered = own
+            .as_ref()
+            .filter(|_| self.config.vram_guard == Mode::Enforce && self.groups.can_restrict_gpus());
+        let is_open =
+            spec.remote().no_device_filter && has_others && (in_docker || filtered.is_some());
+        if let Some(gap) = gpus.guard_gap().filter(|_| is_open) {
+            let message = format!(
+                "--no-device-filter needs a worker that can stop the use of other jobs' GPUs, but here {gap}. Ask for all of this worker's GPUs instead"
+            );
+            return Err(outcome_now(EndReason::StartFailed, &message));
+        }
+        let is_restricted = !is_open
+            && (in_docker
+                || filtered.is_some_and(|it| self.groups.restrict_gpus(work.attempt, it)));
+        let visible = if is_restricted { Visibility::OwnGpus } else { Visibility::AllGpus };
+        // In a container, CUDA may or may not count the cards that the runtime has not added.
+        work.gpu_indices = self
+            .config
+            .gpu_ids
+            .indices(&work.gpus, &snapshot, visible)
+            .filter(|_| !(is_open && in_docker));
+        work.gpu_minors = if is_open { Vec::from_iter(all) } else { own.unwrap_or_default() };
+        Ok(is_restricted && has_others)
     }
 
     /// Looks up the Unix account that a job runs as. If the lookup fails, returns the failure to report for the attempt.
@@ -396,6 +429,7 @@ impl LaunchBuilder {
             files: None,
             gpus: slice.gpus.iter().map(|grant| grant.gpu.to_string()).collect(),
             gpu_indices: None,
+            gpu_minors: Vec::new(),
             vram: slice.gpus.iter().find_map(|grant| grant.share),
             cpus: slice.cpus,
             threads: None,

@@ -3,6 +3,7 @@
 
 mod launchers;
 mod recording;
+mod standalone;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -42,6 +43,9 @@ struct Entry {
     /// Set until it has found a wrong launcher.
     launcher_check: Option<launchers::Check>,
     warning: Option<String>,
+    has_other_nodes: bool,
+    /// See [`standalone`].
+    is_launcher_hung: bool,
 }
 
 /// Maximum interval at which a running attempt's metrics are sent to the leader and saved to disk.
@@ -84,7 +88,18 @@ impl Recorder {
     /// Makes the samples of an inserted attempt also look for a launcher that trains more than once.
     pub fn check_launchers(&self, assignment: &Assignment) {
         let check = launchers::Check::of(assignment);
-        self.entries.update(assignment.attempt, |entry| entry.launcher_check = check);
+        self.entries.update(assignment.attempt, |entry| {
+            (entry.launcher_check, entry.has_other_nodes) = (check, assignment.nodes > 1);
+        });
+    }
+
+    /// Returns the attempts whose launcher can no longer start, with the cause and the remedy.
+    pub fn take_hung_launchers(&self) -> Vec<(AttemptId, String)> {
+        let mut entries = self.entries.0.lock();
+        let hung = entries
+            .iter_mut()
+            .filter_map(|(id, it)| std::mem::take(&mut it.is_launcher_hung).then_some(*id));
+        hung.map(|id| (id, standalone::MESSAGE.to_owned())).collect()
     }
 
     /// Returns each warning about a launcher once.
@@ -194,6 +209,11 @@ impl Entries {
                 self.update(attempt, |it| (it.launcher_check, it.warning) = (None, Some(text)));
             }
         }
+        for (attempt, root) in self.running(|it| it.root.filter(|_| it.has_other_nodes)) {
+            if standalone::is_hung(&dir.attempt(attempt).output(), &all, root) {
+                self.update(attempt, |it| it.is_launcher_hung = true);
+            }
+        }
     }
 
     fn save(&self, dir: &DataDir) {
@@ -233,6 +253,8 @@ impl Entry {
             saved_at: BootTime::now(),
             launcher_check: None,
             warning: None,
+            has_other_nodes: false,
+            is_launcher_hung: false,
         }
     }
 }

@@ -67,7 +67,7 @@ impl Admission {
         let directory = self.directories.admit(&self.config, assignment);
         let is_undecided = !starts::is_leased(assignment, &self.contact, &self.dir, &self.boot_id)
             || !self.peers.admit(assignment)
-            || gpus.is_checking(&assignment.slice.gpus)
+            || gpus.must_wait(&assignment.slice.gpus)
             || directory != Ok(true)
             || removal == Ok(false);
         let (missing_directory, refusal) = (directory.err(), removal.err());

@@ -103,7 +103,7 @@ impl Runner {
             Gpus::open(&config.gpus, config.vram_guard, dir.root(), *uuid, boot_id).await?;
         gpus.configure(&config.withhold_gpus, config.cuda_check, &config.run_as);
         info!(name = %config.name, %uuid, %epoch, attempts = found.len(), "worker starting");
-        let docker = docker::Monitor::start(config.gpus.is_real()).await;
+        let docker = docker::Monitor::start(config.gpus.is_real(), dir.root().to_owned()).await;
         let termination = Termination::open(config).context("cannot listen for signals")?;
         let builder = LaunchBuilder::new(config.clone(), dir.clone(), docker).await;
         cgroups::restore_limits(found);
@@ -372,6 +372,9 @@ impl Runner {
                 self.prune();
             }
         }
+        for (attempt, why) in self.telemetry.metrics.take_hung_launchers() {
+            self.enforce(attempt, Verdict::End(why), EndReason::StartFailed, EVICTION_GRACE).await;
+        }
         self.collect_gpu_outcomes().await;
     }
 
@@ -539,7 +542,7 @@ impl Runner {
     /// Finishes the failed GPU attempts whose cause is now known, then starts the attempts that were waiting for their resources. A
     /// GPU job's failure is held back until the next poll of the GPU driver, which shows whether a GPU fault caused it.
     pub async fn collect_gpu_outcomes(&mut self) {
-        self.gpus.update(self.attempts.executing_gpus());
+        self.update_gpus();
         for (attempt, outcome) in self.gpus.take_outcomes() {
             self.on_diagnosis(attempt, outcome).await;
         }
@@ -560,13 +563,18 @@ impl Runner {
     pub async fn reconcile(&mut self) {
         let capacity = Capacity { cpus: self.config.cpus, memory: self.starter.builder.memory() };
         let blocker = self.start_blocker();
-        self.gpus.update(self.attempts.executing_gpus());
+        self.update_gpus();
         let actions = self.attempts.reconcile(capacity, now(), &mut |it| {
             self.admission.conditions(it, blocker.clone(), &self.pressure, &self.gpus)
         });
         self.admission.forget_refusals();
         self.perform(actions).await;
         time_limits::publish(&mut self.attempts, self.supervisor.dir());
+    }
+
+    fn update_gpus(&mut self) {
+        let assigned = self.attempts.assigned().flat_map(|it| &it.slice.gpus);
+        self.gpus.update(self.attempts.executing_gpus(), assigned);
     }
 
     /// Passes an event to an attempt, and performs the resulting action.

@@ -107,6 +107,9 @@ pub struct Launch {
     pub scratch: Scratch,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port_guard: Option<PortGuard>,
+    /// Whether the job has GPUs, and cannot open the machine's others.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub hides_gpus: bool,
     /// Submitted files to unpack into the working directory. Not stored in `launch.json`.
     #[serde(skip)]
     pub files: Option<JobFiles>,

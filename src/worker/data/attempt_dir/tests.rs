@@ -19,6 +19,7 @@ fn launch(job: u64) -> Launch {
     Launch {
         scratch: Default::default(),
         port_guard: None,
+        hides_gpus: false,
         dirs: None,
         setup: None,
         attempt: attempt(job),

@@ -1,6 +1,7 @@
 //! Reads the machine's GPUs, through NVML and CUDA.
 
 pub(crate) mod cuda;
+pub(crate) mod delay;
 pub(crate) mod device_groups;
 pub(crate) mod fake;
 pub mod nvml;

@@ -4,8 +4,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::delay::Delay;
 use crate::system::{clock::BootTime, process::Process};
-use drigs_core::model::{Bytes, CudaVersion, Gpu, GpuGrant, GpuUsage, GpuUuid, topology::Topology};
+use drigs_core::model::{
+    Bytes, CudaVersion, Gpu, GpuGrant, GpuUsage, GpuUuid, Millis, topology::Topology,
+};
 
 /// The inventory, health and usage of the worker's GPUs at one time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,11 +25,11 @@ pub struct GpuSnapshot {
     /// Whether [`Gpu::index`] is known to match CUDA's device numbering. This requires that every card could be read, and that
     /// none is in MIG mode.
     pub order_is_certain: bool,
-    /// GPUs that appear to have leaked VRAM or a hung process. They are taken out of service if the next polls confirm it.
-    pub suspected: Vec<GpuUuid>,
-    /// Usage of each GPU that responded to the last poll.
+    /// The GPUs whose driver is late. Their `health` has only what the driver has reported.
+    pub delays: BTreeMap<GpuUuid, Delay>,
+    /// The latest usage of each GPU that has neither a delay nor an error.
     pub usage: Vec<GpuUsage>,
-    /// The VRAM use and the processes of each GPU that responded to the last poll.
+    /// The VRAM use and the processes of the same GPUs.
     pub readings: Vec<Reading>,
     /// A driver or card error that may have left GPUs out of this snapshot.
     pub trouble: Option<String>,
@@ -72,6 +75,10 @@ impl GpuSnapshot {
         grants.iter().map(percent).collect()
     }
 
+    pub(crate) fn reading(&self, gpu: &GpuUuid) -> Option<&Reading> {
+        self.readings.iter().find(|it| it.gpu == *gpu)
+    }
+
     /// Whether the GPU has disappeared because its card's MIG layout changed.
     pub(crate) fn is_removed(&self, uuid: &GpuUuid) -> bool {
         self.cards.contains_key(uuid) && self.gpus.iter().all(|gpu| gpu.uuid != *uuid)
@@ -82,6 +89,8 @@ impl GpuSnapshot {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reading {
     pub gpu: GpuUuid,
+    /// When the driver was asked. A slow card's reading is in several snapshots.
+    pub read_at: BootTime,
     pub total: Bytes,
     pub used: Bytes,
     pub free: Bytes,
@@ -95,6 +104,11 @@ pub struct Reading {
 }
 
 impl Reading {
+    /// Whether this reading counts as the next of a series with one for each second. A job's end causes additional ones.
+    pub(crate) fn follows(&self, last: Option<BootTime>) -> bool {
+        last.is_none_or(|it| self.read_at.since(it) >= Millis(900))
+    }
+
     /// Returns the total VRAM used by the processes for which `select` returns `true`.
     pub(crate) fn used_by(&self, select: impl Fn(&User) -> bool) -> Bytes {
         let users = self.users.iter().filter(|user| select(user));
@@ -106,6 +120,8 @@ impl Reading {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
     pub owner: Owner,
+    /// Whether the process has a pending SIGKILL.
+    pub is_dying: bool,
     pub memory: Option<Bytes>,
 }
 

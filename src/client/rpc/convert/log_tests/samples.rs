@@ -478,7 +478,12 @@ fn remote_spec(files: TreeRef) -> JobSpec {
     JobSpec { remote: Some(Box::new(remote)), ..JobSpec::default() }
 }
 
-/// Matches without a catch-all: a new command does not compile until it has a name here.
+fn unfiltered_spec() -> JobSpec {
+    let mut spec = JobSpec::default();
+    spec.remote_mut().no_device_filter = true;
+    spec
+}
+
 fn open_port_spec() -> JobSpec {
     let mut spec = JobSpec::default();
     spec.remote_mut().service =
@@ -609,6 +614,7 @@ fn project_samples(
         ("submit_job_results", self::submission(logged)),
         ("submit_job_model", self::submission(model_spec())),
         ("submit_job_open_port", self::submission(open_port_spec())),
+        ("submit_job_unfiltered", self::submission(unfiltered_spec())),
         ("stop_asleep", Command::StopAsleep { attempt: "12.1.2".parse().unwrap() }),
         ("end_part_with_results", Command::EndPart { attempt, worker, epoch, ending }),
         ("submit_stored_files_project", Command::SubmitJobWithFiles { submission, gc_epoch: 3 }),

@@ -2,6 +2,7 @@
 
 use std::{
     env, fs, io,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -64,18 +65,16 @@ const HOOK: &str = "nvidia-container-runtime-hook";
 const CDI_KIND: &str = "nvidia.com/gpu";
 
 impl Docker {
-    /// Connects to this machine's Docker daemon. Returns `None` if Docker is not installed or the daemon does not answer.
-    pub fn find(has_gpus: bool) -> Option<Docker> {
-        Docker::connect(has_gpus)?.ok()
-    }
-
     /// Connects to the Docker daemon, and removes stopped job containers that are more than an hour old. Returns `None` if Docker
     /// is not installed.
-    pub(super) fn connect(has_gpus: bool) -> Option<io::Result<Docker>> {
+    pub(super) fn connect(has_gpus: bool, data_dir: &Path) -> Option<io::Result<Docker>> {
         let (docker, version) = match Docker::probe(has_gpus)? {
             Ok(found) => found,
             Err(error) => return Some(Err(error)),
         };
+        if let Some(error) = docker.mount_obstacle(data_dir) {
+            return Some(Err(error));
+        }
         // The age filter protects newly created containers, which count as stopped until they start.
         let (ours, old) = (format!("label={LABEL}"), "until=1h");
         let prune = ["container", "prune", "--force", "--filter", &ours, "--filter", old];
@@ -222,6 +221,11 @@ impl Docker {
             }
             GpuAccess::None | GpuAccess::Hook => {}
         }
+        if self.gpus != GpuAccess::None && !work.gpus.is_empty() {
+            self.gpu_flags(Path::new("/dev"), work)
+                .into_iter()
+                .for_each(|(name, it)| flag(name, it));
+        }
         for (outside, inside) in container.volumes.iter().chain(&work.volumes) {
             flag("volume", format!("{outside}:{inside}"));
         }
@@ -298,6 +302,44 @@ impl Docker {
         variables.retain(|(name, _)| !work.env.contains_key(*name));
         flags.extend(variables.iter().map(|(name, value)| format!("--env={name}={value}")));
         flags
+    }
+
+    /// Returns the flags that a container with GPUs needs beside the runtime's own. `dir` has the device nodes.
+    ///
+    /// systemd knows only of the devices in these flags, and takes the others away when it reloads (NVIDIA/nvidia-container-toolkit#48).
+    fn gpu_flags(&self, dir: &Path, work: &Work) -> Vec<(&'static str, String)> {
+        let cards = work.gpu_minors.iter().into_set().into_iter().map(ToString::to_string);
+        let shared = ["ctl", "-uvm", "-uvm-tools", "-modeset"].map(String::from);
+        let nodes =
+            cards.chain(shared).map(|it| dir.join(format!("nvidia{it}"))).filter(|it| it.exists());
+        let mut flags = Vec::from_iter(nodes.map(|it| ("device", it.display().to_string())));
+        // The hook creates only the nodes of the job's own MIG slices, so this rule opens no other.
+        let has_slices = work.gpus.iter().any(|it| it.starts_with("MIG-"));
+        if self.gpus == GpuAccess::Hook && has_slices && !self.is_rootless {
+            let mut caps = fs::read_dir(dir.join("nvidia-caps")).into_iter().flatten().flatten();
+            let major = caps.find_map(|it| Some(rustix::fs::major(it.metadata().ok()?.rdev())));
+            flags.extend(major.map(|it| ("device-cgroup-rule", format!("c {it}:* r"))));
+        }
+        // Docker's seccomp profile otherwise refuses the NUMA calls of NCCL. A user other than root gets only these calls, and not the
+        // capability. Podman allows them anyway.
+        flags.extend((!self.is_podman).then(|| ("cap-add", String::from("SYS_NICE"))));
+        flags
+    }
+
+    /// Returns why the daemon cannot mount the directories in `data_dir`. It would give a container empty ones instead.
+    pub(crate) fn mount_obstacle(&self, data_dir: &Path) -> Option<io::Error> {
+        let is_visible =
+            ["/home", "/root", "/var/snap/docker"].iter().any(|it| data_dir.starts_with(it));
+        let is_snap = || {
+            let root = run(&self.client, &["info", "--format={{.DockerRootDir}}"], PROBE_TIMEOUT);
+            root.is_ok_and(|it| it.starts_with("/var/snap/"))
+        };
+        (!is_visible && is_snap()).then(|| {
+            io::Error::other(format!(
+                "Docker is a snap, which cannot see jobs' files in {}",
+                data_dir.display()
+            ))
+        })
     }
 
     /// Returns the `docker run` flags that give a container the RDMA devices in `dir`. Without them, NCCL silently falls back to
@@ -385,6 +427,36 @@ mod tests {
             process_limit: None,
             mac: None,
         }
+    }
+
+    #[test]
+    fn a_container_with_gpus_gets_their_nodes_and_the_numa_calls() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["nvidia0", "nvidia1", "nvidiactl", "nvidia-uvm"] {
+            fs::write(dir.path().join(name), "").unwrap();
+        }
+        let work = Work { gpu_minors: vec![1, 1], ..work() };
+        let shown = |docker: Docker| {
+            let flags = docker.gpu_flags(dir.path(), &work).into_iter();
+            Vec::from_iter(flags.map(|it| it.1.rsplit('/').next().unwrap().to_owned())).join(" ")
+        };
+        assert_eq!(shown(docker()), "nvidia1 nvidiactl nvidia-uvm SYS_NICE");
+        assert_eq!(shown(Docker { is_podman: true, ..docker() }), "nvidia1 nvidiactl nvidia-uvm");
+    }
+
+    /// canonical/docker-snap#188, #189
+    #[test]
+    fn only_a_snap_that_cannot_see_the_data_directory_is_refused() {
+        let is_refused = |root: &str, data_dir: &str| {
+            let client = ["/bin/sh", "-c", &format!("echo {root}")].map(String::from).to_vec();
+            Docker { client, ..docker() }.mount_obstacle(Path::new(data_dir)).is_some()
+        };
+        let snap = "/var/snap/docker/common/var-lib-docker";
+        assert!(is_refused(snap, "/var/lib/drigs/worker"));
+        assert!(
+            !is_refused(snap, "/home/ann/drigs")
+                && !is_refused("/var/lib/docker", "/var/lib/drigs")
+        );
     }
 
     #[test]
@@ -504,6 +576,7 @@ mod tests {
             --ulimit=memlock=-1
             --workdir=/workspace
             --gpus="device=GPU-a,GPU-b"
+            --cap-add=SYS_NICE
             --volume=/data:/mnt
             --env=API_KEY
             --env=CUDA_DEVICE_ORDER

@@ -1,6 +1,6 @@
 //! Tracks whether Docker is usable, so that the worker advertises support for container jobs only while it can start them.
 
-use std::{sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
@@ -22,7 +22,7 @@ pub struct Monitor {
 impl Monitor {
     /// Starts monitoring Docker, and waits briefly for the first check. If that takes longer, [`Monitor::changed`] reports its
     /// result.
-    pub async fn start(has_gpus: bool) -> Monitor {
+    pub async fn start(has_gpus: bool, data_dir: PathBuf) -> Monitor {
         let (sender, mut current) = watch::channel(None);
         let (first_done, first_probe) = oneshot::channel();
         let recheck = Arc::new(Notify::new());
@@ -30,7 +30,7 @@ impl Monitor {
         let task = drigs_client::spawn(async move {
             let (mut first_done, mut logged_error) = (Some(first_done), None);
             loop {
-                let found = probe(has_gpus, &mut logged_error).await;
+                let found = probe(has_gpus, data_dir.clone(), &mut logged_error).await;
                 let is_usable = found.is_some();
                 sender.send_if_modified(|docker| {
                     std::mem::replace(docker, found).is_some() != is_usable
@@ -65,10 +65,16 @@ impl Monitor {
 }
 
 /// Connects to Docker. Logs a connection error only if it differs from `logged_error`.
-async fn probe(has_gpus: bool, logged_error: &mut Option<String>) -> Option<Docker> {
+async fn probe(
+    has_gpus: bool,
+    data_dir: PathBuf,
+    logged_error: &mut Option<String>,
+) -> Option<Docker> {
     // Not `spawn_blocking`: the runtime would wait for a hanging daemon when the worker stops.
     let (sender, receiver) = oneshot::channel();
-    std::thread::Builder::new().spawn(move || drop(sender.send(Docker::connect(has_gpus)))).ok()?;
+    std::thread::Builder::new()
+        .spawn(move || drop(sender.send(Docker::connect(has_gpus, &data_dir))))
+        .ok()?;
     let result = receiver.await.ok()??;
     let error = result.as_ref().err().map(ToString::to_string);
     if error.is_some() && error != *logged_error {

@@ -40,6 +40,9 @@ pub const OBSERVE: &str = "observe";
 pub const HOLD: &str = "hold";
 /// The output of [`HOLD`] if MPS has enforced the job's share.
 pub const REFUSED: &str = "was refused that memory by MPS";
+/// Starts the video decoder, and prints [`NO_VIDEO`] if its library is missing.
+pub const VIDEO: &str = "video";
+pub const NO_VIDEO: &str = "the driver has no video library";
 const OUT_OF_MEMORY: u32 = 2;
 const COUNT: &str = "count";
 pub const SMALL: Bytes = Bytes::from_mib(128);
@@ -70,6 +73,7 @@ fn run(mode: &str) -> anyhow::Result<String> {
             sleep(MAX_TIME);
             Ok(format!("nothing stopped the process within {MAX_TIME:?}"))
         }
+        VIDEO => Ok(cuda.query_decoder().transpose()?.map_or(NO_VIDEO, |()| "").to_owned()),
         OBSERVE => Ok(serde_json::to_string(&observe(&cuda)?)?),
         _ => bail!("unknown mode `{mode}`; use the worker's version of DRIGS"),
     }

@@ -33,6 +33,7 @@ pub enum Error {
 
 pub const CUDA: &str = "libcuda.so.1";
 pub const NVML: &str = "libnvidia-ml.so.1";
+const VIDEO: &str = "libnvcuvid.so.1";
 const PATTERN: u8 = 0x5A;
 
 macro_rules! call {
@@ -92,6 +93,18 @@ impl Cuda {
         call!(self, cuMemAlloc_v2(&mut address => *mut u64, size => usize))?;
         call!(self, cuMemsetD8_v2(address => u64, PATTERN => u8, size => usize))?;
         Ok(Buffer { address, size })
+    }
+
+    /// Asks the video library whether it can decode H.264. Returns `None` if there is no such library.
+    pub fn query_decoder(&self) -> Option<Result<(), Error>> {
+        // SAFETY: the library's initializers have no preconditions.
+        let video = Cuda(Box::leak(Box::new(unsafe { Library::new(VIDEO) }.ok()?)));
+        // A `CUVIDDECODECAPS` of `cuviddec.h`, which is shorter. It begins with the codec and the chroma format.
+        let mut caps = [0; 64];
+        caps[..2].copy_from_slice(&[4, 1]);
+        let set = |context| call!(self, cuCtxSetCurrent(context => *mut c_void));
+        let query = |()| call!(video, cuvidGetDecoderCaps(caps.as_mut_ptr() => *mut u32));
+        Some(self.create_context().and_then(set).and_then(query))
     }
 
     /// Reads the start of the buffer back.

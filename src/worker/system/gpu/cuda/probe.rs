@@ -4,14 +4,16 @@ use std::{
     env,
     io::{self, Write as _},
     path::{Path, PathBuf},
-    process::Stdio,
+    process::{ExitStatus, Stdio},
     time::Duration,
 };
 
 use nvml_wrapper::{Nvml, error::NvmlError};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
-    process::Command,
+    io::AsyncReadExt as _,
+    process::{Child, Command},
     time::{sleep, timeout},
 };
 
@@ -55,6 +57,11 @@ pub enum Verdict {
     },
 }
 
+/// The process of a probe, which is killed when this is dropped.
+struct Running(Depth, Option<Child>);
+
+static KILLED: Mutex<Vec<(Depth, Child)>> = Mutex::new(Vec::new());
+
 const ARGUMENT: &str = "__cuda-probe";
 /// Initializing eight GPUs at once can take more than ten seconds.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -88,21 +95,25 @@ impl Probe {
             .arg0("drigs-cuda")
             .args([ARGUMENT, &request])
             .stdin(Stdio::null())
-            .kill_on_drop(true);
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null());
         command.env_clear().envs(env::vars_os().filter(|(name, _)| name == "LD_LIBRARY_PATH"));
         // MPS serves one account at a time, so a client of it could wait, and make jobs wait.
         command.env("CUDA_DEVICE_ORDER", "PCI_BUS_ID").env(MPS, "/nonexistent");
         if let Depth::Context(gpu) = depth {
             command.env("CUDA_VISIBLE_DEVICES", gpu);
         }
-        let output = timeout(TIMEOUT, command.output())
-            .await
-            .map_err(|_| other(format!("no answer within {TIMEOUT:?}")))?;
-        let output = output.map_err(|error| other(format!("cannot start a process: {error}")))?;
-        let last_line =
-            output.stdout.trim_ascii().rsplit(|it| *it == b'\n').next().unwrap_or_default();
+        let silent = || other(format!("no answer within {TIMEOUT:?}"));
+        if Running::is_stuck(depth) {
+            return Err(silent());
+        }
+        let cannot = |error| other(format!("cannot run a process: {error}"));
+        let mut running = Running(depth.clone(), Some(command.spawn().map_err(cannot)?));
+        let output = timeout(TIMEOUT, running.output()).await.map_err(|_| silent())?;
+        let (output, status) = output.map_err(cannot)?;
+        let last_line = output.trim_ascii().rsplit(|it| *it == b'\n').next().unwrap_or_default();
         serde_json::from_slice(last_line)
-            .map_err(|_| other(format!("the test ended with {}", output.status)))?
+            .map_err(|_| other(format!("the test ended with {status}")))?
     }
 
     fn answer(&self, depth: &Depth) -> Answer {
@@ -136,6 +147,30 @@ impl Probe {
             .ok_or_else(|| io::Error::other(format!("there is no user `{name}`")))?;
         device_groups::add(&mut account, self.library.as_deref());
         switch_user(Some(&account))
+    }
+}
+
+impl Running {
+    /// Whether a killed probe of this kind has not exited. No second one starts then, so that they do not pile up.
+    fn is_stuck(depth: &Depth) -> bool {
+        let mut killed = KILLED.lock();
+        killed.retain_mut(|(_, child)| matches!(child.try_wait(), Ok(None)));
+        killed.iter().any(|(other, _)| other == depth)
+    }
+
+    async fn output(&mut self) -> io::Result<(Vec<u8>, ExitStatus)> {
+        let (child, mut output) = (self.1.as_mut().expect("only `drop` takes it"), Vec::new());
+        child.stdout.as_mut().expect("stdout is piped").read_to_end(&mut output).await?;
+        Ok((output, child.wait().await?))
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        if let Some(mut child) = self.1.take().filter(|it| it.id().is_some()) {
+            let _ = child.start_kill();
+            KILLED.lock().push((self.0.clone(), child));
+        }
     }
 }
 

@@ -54,14 +54,6 @@ struct Cooldown {
     needs_reset: bool,
 }
 
-/// Collects which physical GPUs responded and which failed during one poll of the driver.
-#[derive(Clone, Debug, Default)]
-pub struct Poll {
-    responded: Vec<String>,
-    failed: Vec<u32>,
-    unknown: Vec<String>,
-}
-
 const RESET_HINT: &str = "to reset the GPU, reboot the machine; or run `drigs worker maintain`, `nvidia-smi -r` and `drigs worker resume`";
 const MIN_COOLDOWN: Millis = Millis::from_secs(30);
 const MAX_COOLDOWN: Millis = Millis::from_secs(600);
@@ -109,7 +101,7 @@ impl HealthTracker {
         parts.for_each(|known| known.links = Some(links.clone()));
     }
 
-    fn update(&mut self, index: u32, card: &Card, now: Timestamp) {
+    pub fn update(&mut self, index: u32, card: &Card, now: Timestamp) {
         let is_part =
             |known: &TrackedGpu| card.parts.iter().any(|part| known.gpu.uuid.as_str() == part.uuid);
         // A MIG layout change removes the old slices, or the entry for the whole card.
@@ -150,13 +142,34 @@ impl HealthTracker {
         }
     }
 
-    /// Marks the physical GPU with this NVML index as unschedulable, because it could not be read. Returns `false`, and does
-    /// nothing, if no GPU was ever read at that index.
-    pub fn mark_unreadable(&mut self, index: u32, reason: &str) -> bool {
-        let mut parts = self.known.iter_mut().filter(|known| known.index == index).peekable();
-        let is_known = parts.peek().is_some();
-        parts.for_each(|known| known.quarantine(reason));
-        is_known
+    /// Returns the GPUs with the NVML index of their cards.
+    pub fn indices(&self) -> impl Iterator<Item = (&GpuUuid, usize)> {
+        self.known.iter().map(|known| (&known.gpu.uuid, known.index as usize))
+    }
+
+    /// Quarantines the GPUs that cannot be read, or that the driver no longer lists. `cards` has each card's last answer, by NVML
+    /// index. Returns the errors of cards that were never read, because they have no inventory entry on which to show them.
+    pub fn check_listed(&mut self, cards: &[Option<Result<&Card, &str>>]) -> Vec<String> {
+        for known in &mut self.known {
+            if !cards.iter().flatten().flatten().any(|card| card.uuid == known.card) {
+                match cards.get(known.index as usize) {
+                    Some(None) => {}
+                    Some(Some(Err(reason))) => known.quarantine(reason),
+                    Some(Some(Ok(_))) | None => known.quarantine(NOT_LISTED),
+                }
+            }
+        }
+        let unknown =
+            (0..).zip(cards).filter(|(index, _)| self.known.iter().all(|it| it.index != *index));
+        let describe = |(index, card): (u32, &Option<Result<&Card, &str>>)| {
+            Some(format!("GPU {index} is unavailable: {}", card.as_ref()?.err()?))
+        };
+        unknown.filter_map(describe).collect()
+    }
+
+    /// Drops the quarantines until the next reading, which restores those that still hold.
+    pub fn forget_health(&mut self) {
+        self.known.iter_mut().for_each(|known| known.gpu.health = GpuHealth::Healthy);
     }
 
     /// Forgets the past errors of all GPUs, because an admin resets them.
@@ -166,41 +179,6 @@ impl HealthTracker {
 
     pub fn quarantine_all(&mut self, reason: &str) {
         self.known.iter_mut().for_each(|known| known.quarantine(reason));
-    }
-}
-
-impl Poll {
-    /// Records the result of querying the physical GPU with this NVML index: its status, or the error.
-    pub fn record(
-        &mut self,
-        tracker: &mut HealthTracker,
-        index: u32,
-        card: &Result<Card, String>,
-        now: Timestamp,
-    ) {
-        match card {
-            Ok(card) => {
-                tracker.update(index, card, now);
-                self.responded.push(card.uuid.clone());
-            }
-            Err(reason) => {
-                self.failed.push(index);
-                if !tracker.mark_unreadable(index, reason) {
-                    self.unknown.push(format!("GPU {index} is unavailable: {reason}"));
-                }
-            }
-        }
-    }
-
-    /// Completes one health check of all GPUs. A known GPU that the driver no longer lists is quarantined, so that it gets no
-    /// jobs. Returns the error messages of GPUs that could never be read, because they have no inventory entry on which to show
-    /// them.
-    pub fn finish(self, tracker: &mut HealthTracker) -> Option<String> {
-        let is_gone = |known: &&mut TrackedGpu| {
-            !self.responded.contains(&known.card) && !self.failed.contains(&known.index)
-        };
-        tracker.known.iter_mut().filter(is_gone).for_each(|known| known.quarantine(NOT_LISTED));
-        (!self.unknown.is_empty()).then(|| self.unknown.join("; "))
     }
 }
 

@@ -1,64 +1,83 @@
-//! The helper process that calls NVML. A call can hang in the kernel or corrupt the caller's memory, so it runs in a process that
+//! The helper processes that call NVML. A call can hang in the kernel or corrupt the caller's memory, so it runs in a process that
 //! can be killed and replaced.
 
 use std::{
+    fmt::Debug,
     io::{self, Write},
     path::{Path, PathBuf},
     process::Stdio,
     sync::mpsc,
     thread,
-    time::Duration,
 };
 
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines},
     process::{Child, ChildStdin, ChildStdout, Command},
-    time::{Instant, timeout},
 };
 
 use super::{
     files::DriverFiles,
-    reader::{Reader, Unavailable},
+    owner::{Identities, Owners},
+    reader::{Card, Links, Reader, Unavailable},
 };
 use crate::system::sys;
+use drigs_core::model::CudaVersion;
 
-pub const DRIVER_TIMEOUT: &str = "the NVIDIA driver is not responding";
 const ARGUMENT: &str = "__nvml";
-/// Timeout for initializing the driver, which takes seconds per GPU without persistence mode.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
-pub const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-const REAP_TIMEOUT: Duration = Duration::from_millis(500);
-/// Limit on helper processes that were killed but still hang in the GPU driver. At the limit no new helper is started, so that
-/// they do not pile up.
-const MAX_STUCK: usize = 2;
 
-/// A request to the NVML helper, sent as one line of JSON.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub enum Request {
-    Count,
-    CudaVersion,
-    /// Reads the status of the physical GPU with this NVML index.
-    Card(u32),
-    Links(u32),
-    DriverFiles,
+/// One process that calls NVML. Every method may wait forever.
+pub trait Helper: Debug + Send {
+    /// Starts the process if needed, and waits until it has initialized the driver.
+    fn start(&mut self) -> BoxFuture<'_, Result<(), DriverError>>;
+    /// After a cancelled call, only `stop` may follow.
+    fn call(&mut self, request: Request) -> BoxFuture<'_, Answer>;
+    /// Kills the process, and waits until it has exited.
+    fn stop(&mut self) -> BoxFuture<'_, ()>;
 }
 
-/// A failed request to the NVML helper.
+/// A request to a helper, sent as one line of JSON. A number is a card's NVML index.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum Request {
+    Survey,
+    Card(u32),
+    Links(u32),
+}
+
+pub type Answer = Result<Reply, DriverError>;
+
+#[derive(Debug)]
+pub enum Reply {
+    Survey(Survey),
+    Card(Box<Card>, Identities),
+    Links(Links),
+}
+
+/// What the driver says about the whole machine.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Survey {
+    pub cards: u32,
+    pub cuda: Option<CudaVersion>,
+    /// See [`DriverFiles`].
+    pub files: u64,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DriverError {
     Unavailable(Unavailable),
-    /// The driver returned an error, or the helper crashed.
+    /// The driver returned an error.
     Failed(String),
-    Timeout,
+    /// The helper could not start, has ended, or took too long. That says nothing about a card.
+    NoAnswer(String),
 }
 
 impl DriverError {
     pub fn message(&self) -> &str {
         match self {
             DriverError::Unavailable(Unavailable::Absent(text) | Unavailable::Broken(text))
-            | DriverError::Failed(text) => text,
-            DriverError::Timeout => DRIVER_TIMEOUT,
+            | DriverError::Failed(text)
+            | DriverError::NoAnswer(text) => text,
         }
     }
 }
@@ -79,11 +98,14 @@ fn serve(library: Option<&Path>) -> io::Result<()> {
     };
     send(&Ok::<_, Unavailable>(()))?;
     let files = DriverFiles::find();
+    // The version is that of the loaded driver, also after its files were replaced.
+    let mut cuda = None;
     for request in requests {
         match request {
-            Request::DriverFiles => send(&Ok::<_, String>(files.stamp()))?,
-            Request::Count => send(&reader.count())?,
-            Request::CudaVersion => send(&reader.cuda_version())?,
+            Request::Survey => {
+                cuda = cuda.or_else(|| reader.cuda_version().ok());
+                send(&reader.count().map(|cards| Survey { cards, cuda, files: files.stamp() }))?
+            }
             Request::Card(index) => send(&reader.card(index))?,
             Request::Links(index) => send(&reader.links(index))?,
         }
@@ -114,100 +136,80 @@ fn send(reply: &impl Serialize) -> io::Result<()> {
     out.flush()
 }
 
-/// The worker's handle to the helper process that calls NVML. Starts the helper on demand, and replaces it if it hangs.
+/// The real [`Helper`].
 #[derive(Debug)]
-pub struct Driver {
+pub struct Process {
     library: Option<PathBuf>,
-    helper: Option<Helper>,
-    /// Helper processes that were killed but have not exited.
-    stuck: Vec<Child>,
-    /// Number of GPUs on which NVML calls hang. Each can leave a helper process stuck in the driver, so this many extra stuck
-    /// helpers are tolerated.
-    hung_cards: usize,
+    owners: Owners,
+    running: Option<Running>,
 }
 
 #[derive(Debug)]
-struct Helper {
-    process: Child,
+struct Running {
+    child: Child,
     requests: ChildStdin,
     replies: Lines<BufReader<ChildStdout>>,
-    since: Instant,
-    /// Whether the helper has initialized the driver.
-    is_ready: bool,
 }
 
-impl Driver {
+impl Process {
+    /// `library` is the path of a mock NVML, whose pids are those of the worker's own namespace.
     pub fn new(library: Option<PathBuf>) -> Self {
-        Driver { library, helper: None, stuck: Vec::new(), hung_cards: 0 }
+        Process { owners: Owners::new(library.is_some()), library, running: None }
     }
 
-    /// Starts a helper if needed, and waits until it has initialized the driver. Cancel-safe: another call resumes waiting.
-    pub async fn start(&mut self) -> Result<(), DriverError> {
-        if self.helper.is_none() {
-            self.spawn()?;
-        }
-        let helper = self.helper.as_mut().expect("the NVML helper is running");
-        if helper.is_ready {
-            return Ok(());
-        }
-        let limit = START_TIMEOUT.saturating_sub(helper.since.elapsed());
-        let error = match helper.receive::<Result<(), Unavailable>>(limit).await {
-            Ok(Ok(())) => {
-                helper.is_ready = true;
+    async fn identify(&mut self, card: &Card) -> Identities {
+        let holders = card.parts.iter().flat_map(|it| it.holders.iter().flatten());
+        let (pids, mut owners) = (Vec::from_iter(holders.map(|it| it.pid)), self.owners.clone());
+        let found = drigs_client::spawn_blocking(move || (owners.identify(&pids), owners)).await;
+        let Ok((identities, owners)) = found else { return Identities::new() };
+        self.owners = owners;
+        identities
+    }
+}
+
+impl Helper for Process {
+    fn start(&mut self) -> BoxFuture<'_, Result<(), DriverError>> {
+        Box::pin(async {
+            if self.running.is_some() {
                 return Ok(());
             }
-            Ok(Err(unavailable)) => DriverError::Unavailable(unavailable),
-            Err(error) => error,
-        };
-        self.kill_helper().await;
-        Err(error)
+            let running = Running::spawn(self.library.as_deref()).map_err(|error| {
+                DriverError::NoAnswer(format!("cannot start the NVML helper process: {error}"))
+            });
+            let started: Result<(), Unavailable> = self.running.insert(running?).receive().await?;
+            started.map_err(DriverError::Unavailable)
+        })
     }
 
-    fn spawn(&mut self) -> Result<(), DriverError> {
-        self.stuck.retain_mut(|process| matches!(process.try_wait(), Ok(None)));
-        if self.stuck.len() >= MAX_STUCK + self.hung_cards {
-            return Err(DriverError::Timeout);
-        }
-        let helper = Helper::spawn(self.library.as_deref()).map_err(|error| {
-            let reason = format!("cannot start the NVML helper process: {error}");
-            DriverError::Unavailable(Unavailable::Broken(reason))
-        });
-        self.helper = Some(helper?);
-        Ok(())
+    fn call(&mut self, request: Request) -> BoxFuture<'_, Answer> {
+        Box::pin(async move {
+            let running = self.running.as_mut().expect("the helper was started");
+            Ok(match request {
+                Request::Survey => Reply::Survey(running.call(request).await?),
+                Request::Links(_) => Reply::Links(running.call(request).await?),
+                Request::Card(_) => {
+                    let card: Box<Card> = running.call(request).await?;
+                    let identities = self.identify(&card).await;
+                    Reply::Card(card, identities)
+                }
+            })
+        })
     }
 
-    pub async fn call<T: DeserializeOwned>(&mut self, request: Request) -> Result<T, DriverError> {
-        self.start().await?;
-        let helper = self.helper.as_mut().expect("the NVML helper is running");
-        match helper.call::<Result<T, String>>(request).await {
-            Ok(reply) => reply.map_err(DriverError::Failed),
-            Err(error) => {
-                self.kill_helper().await;
-                Err(error)
+    fn stop(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            if let Some(running) = &mut self.running {
+                // The helper may have exited already.
+                let _ = running.child.kill().await;
             }
-        }
-    }
-
-    /// Records on how many GPUs NVML calls hang, and allows that many more helper processes to be stuck in the driver. Otherwise
-    /// hung GPUs could use up the limit on stuck helpers, and no new helper could start to poll the healthy GPUs.
-    pub fn set_hung_cards(&mut self, cards: usize) {
-        self.hung_cards = cards;
-    }
-
-    /// Kills the helper process.
-    pub async fn kill_helper(&mut self) {
-        let Some(Helper { mut process, .. }) = self.helper.take() else { return };
-        // The helper may have exited already.
-        let _ = process.start_kill();
-        if timeout(REAP_TIMEOUT, process.wait()).await.is_err() {
-            self.stuck.push(process);
-        }
+            self.running = None;
+        })
     }
 }
 
-impl Helper {
-    fn spawn(library: Option<&Path>) -> io::Result<Helper> {
-        let mut process = Command::new("/proc/self/exe")
+impl Running {
+    fn spawn(library: Option<&Path>) -> io::Result<Running> {
+        let mut child = Command::new("/proc/self/exe")
             .arg0("drigs-nvml")
             .arg(ARGUMENT)
             .args(library)
@@ -215,10 +217,9 @@ impl Helper {
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()?;
-        let pipes = process.stdin.take().zip(process.stdout.take());
+        let pipes = child.stdin.take().zip(child.stdout.take());
         let (requests, replies) = pipes.expect("stdin and stdout are piped");
-        let replies = BufReader::new(replies).lines();
-        Ok(Helper { process, requests, replies, since: Instant::now(), is_ready: false })
+        Ok(Running { child, requests, replies: BufReader::new(replies).lines() })
     }
 
     async fn call<T: DeserializeOwned>(&mut self, request: Request) -> Result<T, DriverError> {
@@ -226,39 +227,12 @@ impl Helper {
         line.push(b'\n');
         // If the helper has exited, reading the reply reports the error.
         let _ = self.requests.write_all(&line).await;
-        self.receive(REPLY_TIMEOUT).await
+        self.receive::<Result<T, String>>().await?.map_err(DriverError::Failed)
     }
 
-    async fn receive<T: DeserializeOwned>(&mut self, limit: Duration) -> Result<T, DriverError> {
-        let Ok(line) = timeout(limit, self.replies.next_line()).await else {
-            return Err(DriverError::Timeout);
-        };
-        let reply = line.ok().flatten().and_then(|line| serde_json::from_str(&line).ok());
-        reply.ok_or_else(|| DriverError::Failed(String::from("the NVML helper process crashed")))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns a long-running process, which stands in for an unkillable helper.
-    fn unkillable() -> Child {
-        Command::new("sleep").arg("60").kill_on_drop(true).spawn().unwrap()
-    }
-
-    #[tokio::test]
-    async fn the_number_of_stuck_helpers_is_bounded() {
-        let mut driver = Driver::new(None);
-        driver.stuck = (0..MAX_STUCK).map(|_| unkillable()).collect();
-        assert_eq!(driver.spawn(), Err(DriverError::Timeout));
-        assert!(driver.helper.is_none());
-        driver.set_hung_cards(1);
-        assert_eq!(driver.spawn(), Ok(()), "a hanging card must allow one more stuck helper");
-        driver.kill_helper().await;
-        driver.set_hung_cards(0);
-        assert_eq!(driver.spawn(), Err(DriverError::Timeout));
-        driver.stuck[0].kill().await.unwrap();
-        assert_eq!(driver.spawn(), Ok(()), "a helper must start once a stuck one has exited");
+    async fn receive<T: DeserializeOwned>(&mut self) -> Result<T, DriverError> {
+        let line = self.replies.next_line().await.ok().flatten();
+        let reply = line.and_then(|line| serde_json::from_str(&line).ok());
+        reply.ok_or_else(|| DriverError::NoAnswer(String::from("the NVML helper process crashed")))
     }
 }

@@ -112,6 +112,10 @@ struct Memory {
 /// Old drivers report their own reserved VRAM as used. Up to this many bytes that belong to no process are assumed to be that
 /// reservation.
 const MAX_RESERVED: u64 = 1 << 30;
+/// Describes the errors after which a call only has to be repeated.
+pub const BUSY: &str = "the NVIDIA driver is busy";
+/// `NVML_ERROR_NOT_READY`
+const NOT_READY: u32 = 27;
 const MAX_NVLINKS: u32 = 18;
 const MAX_XIDS: usize = 16;
 
@@ -370,6 +374,7 @@ fn describe(error: &NvmlError) -> String {
     let text = match error {
         NvmlError::GpuLost => "the GPU has fallen off the bus",
         NvmlError::ResetRequired => "the GPU needs a reset",
+        NvmlError::Timeout | NvmlError::UnexpectedVariant(NOT_READY) => BUSY,
         NvmlError::NoPermission => "no permission to access the GPU",
         NvmlError::DriverNotLoaded => "the NVIDIA driver is not loaded",
         NvmlError::LibRmVersionMismatch => {

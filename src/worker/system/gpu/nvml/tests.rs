@@ -1,13 +1,22 @@
 //! Reproduces public bug reports about NVML and its clients with the mock library. Test names carry the report numbers.
 
-use std::{env, fs, path::PathBuf};
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+};
 
 use expect_test::{Expect, expect};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{reader::Reader, *};
-use drigs_core::model::{GpuHealth, Millis, Timestamp};
+use super::{
+    Driver, Watcher,
+    health::HealthTracker,
+    health_file::HealthFile,
+    reader::{Reader, Unavailable},
+};
+use crate::system::gpu::delay::Cause;
+use drigs_core::model::{Bytes, GpuHealth, Millis, Timestamp};
 
 /// A machine with a mock driver that is controlled by `state.json`.
 struct Machine {
@@ -53,15 +62,17 @@ impl Machine {
 
     /// Polls once, and formats each GPU's health, VRAM and processes.
     fn poll(&mut self) -> String {
-        let mut round = Poll::default();
         let mut text = String::new();
-        let mut used = Vec::new();
-        for index in 0..self.reader.count().unwrap() {
-            let card = self.reader.card(index);
-            round.record(&mut self.tracker, index, &card, self.now);
-            used.extend(card.into_iter().flat_map(|card| card.parts));
+        let cards =
+            Vec::from_iter((0..self.reader.count().unwrap()).map(|it| self.reader.card(it)));
+        for (index, card) in (0..).zip(&cards) {
+            card.iter().for_each(|card| self.tracker.update(index, card, self.now));
         }
-        let error = round.finish(&mut self.tracker);
+        let answers =
+            Vec::from_iter(cards.iter().map(|it| Some(it.as_ref().map_err(String::as_str))));
+        let error =
+            Some(self.tracker.check_listed(&answers).join("; ")).filter(|it| !it.is_empty());
+        let used = Vec::from_iter(cards.iter().flatten().flat_map(|card| &card.parts));
         for gpu in self.tracker.gpus() {
             let health = match &gpu.health {
                 GpuHealth::Healthy => "healthy",
@@ -166,23 +177,6 @@ fn report_5_7_an_idle_gpu_is_free() {
 }
 
 #[test]
-fn report_8_9_10_only_identified_processes_count_as_foreign() {
-    let (own, gone) = (std::process::id(), u32::MAX >> 1);
-    assert_eq!(
-        Owners::new(true).lookup(own),
-        Owner::Stranger,
-        "the test process does not belong to a job"
-    );
-    assert_eq!(Owners::new(true).lookup(gone), Owner::Nobody);
-    let in_container = Owners { knows_pids: false };
-    assert_eq!(
-        in_container.lookup(own),
-        Owner::Unknown,
-        "host pids cannot be resolved in a container"
-    );
-}
-
-#[test]
 fn report_11_12_13_a_lost_gpu_hides_no_other() {
     let mut machine = Machine::new(json!({ "gpus": gpus("a b c") }));
     machine.poll();
@@ -255,16 +249,14 @@ fn report_16_30_health_survives_an_agent_restart_but_not_a_reboot() {
     machine.poll();
     let dir = machine.dir.path();
     HealthFile::new(dir, "this boot").write(&machine.tracker);
-    assert_eq!(HealthFile::new(dir, "another boot").read(), HealthTracker::default());
-
-    let (_, snapshot) = Watcher::new(None, dir, "this boot");
-    let quarantined = GpuHealth::Quarantined { reason: NOT_POLLED.to_owned() };
-    assert_eq!(
-        snapshot.borrow().gpus[0].health,
-        quarantined,
-        "a GPU must be quarantined until the first poll"
-    );
-    machine.tracker = HealthFile::new(dir, "this boot").read();
+    assert!(!HealthFile::new(dir, "another boot").read().unwrap().1);
+    for boot in ["this boot", "another boot"] {
+        let (_, snapshot) = Watcher::new(Driver::new(None), dir, boot);
+        let snapshot = snapshot.borrow();
+        assert_eq!(snapshot.delays[&snapshot.gpus[0].uuid].cause, Cause::Starting);
+    }
+    machine.tracker = HealthFile::new(dir, "this boot").read().unwrap().0;
+    machine.tracker.forget_health();
     machine.check(expect![[r#"
         0 a 40G: the GPU has fallen off the bus (XID 79); used 0B
     "#]]);
@@ -425,18 +417,22 @@ fn a_gpu_that_needs_a_reset_stays_quarantined() {
 }
 
 #[test]
-fn cached_pages_and_small_leftovers_are_not_leaks() {
-    for (numa_node, leaked, is_leak) in
-        [(None, 300 << 20, false), (None, 9 * GIB, true), (Some(1), 9 * GIB, false)]
-    {
-        let mut machine = Machine::new(processes(24, json!([ghost(100, GIB)])));
-        let mut leaks = Leaks::default();
-        leaks.check(&machine.reader.card(0).unwrap(), Owners::new(true));
-        machine.set(json!({ "gpus": [{ "uuid": "a", "numa_node": numa_node, "leaked": leaked }] }));
-        let card = machine.reader.card(0).unwrap();
-        let found = (0..5).any(|_| leaks.check(&card, Owners::new(true)).is_some());
-        assert_eq!(found, is_leak, "{card:?}");
-        assert_eq!(card.parts[0].used, if numa_node.is_some() { 0 } else { leaked });
+fn cached_pages_of_a_numa_node_are_not_in_use() {
+    for (numa_node, used) in [(None, 9 * GIB), (Some(1), 0)] {
+        let gpu = json!({ "uuid": "a", "numa_node": numa_node, "leaked": 9 * GIB });
+        assert_eq!(
+            Machine::new(json!({ "gpus": [gpu] })).reader.card(0).unwrap().parts[0].used,
+            used
+        );
+    }
+}
+
+#[test]
+fn a_timeout_of_the_driver_is_no_error_of_the_card() {
+    for code in [10, 27] {
+        let faults = json!({ "nvmlDeviceGetUUID": { "code": code } });
+        let mut machine = Machine::new(json!({ "gpus": gpus("a"), "faults": faults }));
+        assert_eq!(machine.reader.card(0).unwrap_err(), super::reader::BUSY);
     }
 }
 
