@@ -23,9 +23,12 @@ const FILES: &[File] = files! {
     "parts.js" "queues.js" "remote.js" "results.js" "scale.js" "timeline.js" "workers.js" "yaml.js"
 };
 
+const CHART_LIBRARY: File =
+    File { name: "chart.umd.js", text: include_str!(concat!(env!("OUT_DIR"), "/chart.umd.js")) };
+
 /// Serves `index.html` at `/` and other files by name. They contain no cluster data, so they need no token.
 pub fn router() -> Router {
-    FILES.iter().fold(Router::new(), |router, &File { name, text }| {
+    FILES.iter().chain([&CHART_LIBRARY]).fold(Router::new(), |router, &File { name, text }| {
         let path = if name == "index.html" { "" } else { name };
         // `no-cache` keeps browsers from mixing old and new files after an upgrade.
         let headers = [(CONTENT_TYPE, content_type(name)), (CACHE_CONTROL, "no-cache")];
@@ -55,5 +58,15 @@ mod tests {
         let on_disk = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
         let served = FILES.iter().map(|file| file.name.to_owned());
         assert_eq!(served.collect::<BTreeSet<_>>(), on_disk.collect::<BTreeSet<_>>());
+    }
+
+    /// The checksum is that of `dist/chart.umd.js` in the npm package `chart.js` 4.5.1.
+    #[test]
+    fn the_chart_library_is_the_unchanged_release() {
+        let digest = ring::digest::digest(&ring::digest::SHA256, CHART_LIBRARY.text.as_bytes());
+        assert_eq!(
+            data_encoding::HEXLOWER.encode(digest.as_ref()),
+            "ecc3cd1eeb8c34d2178e3f59fd63ec5a3d84358c11730af0b9958dc886d7652a"
+        );
     }
 }
