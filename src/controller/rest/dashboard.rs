@@ -21,6 +21,7 @@ const FILES: &[File] = files! {
     "index.html" "style.css" "results.css" "icon.svg" "theme.js" "app.js" "api.js" "chart.js" "cluster.js" "curve_data.js" "curves.js" "dialog.js"
     "dom.js" "format.js" "gpus.js" "job.js" "jobs.js" "line_plot.js" "live.js" "memory.js" "metrics.js" "output.js" "output_files.js" "overview.js"
     "parts.js" "queues.js" "remote.js" "results.js" "scale.js" "timeline.js" "workers.js" "yaml.js"
+    "actions.js" "session.js"
 };
 
 const CHART_LIBRARY: File =

@@ -1,0 +1,1 @@
+// Buttons that change something in the cluster.
