@@ -37,7 +37,13 @@ use crate::{
     monitoring::metrics::{self, Metrics},
 };
 use drigs_client::api::{Answer, Api, ErrorKind};
-use drigs_client::rpc::{admit::Admit, peer::Peer, server::maybe_tls::MaybeTlsStream, tls::Tls};
+use drigs_client::rpc::{
+    admit::{Admit, Credentials},
+    discovery::{Identify, Identity},
+    peer::Peer,
+    server::maybe_tls::MaybeTlsStream,
+    tls::Tls,
+};
 use drigs_core::model::UserName;
 
 /// State shared by the HTTP handlers.
@@ -192,6 +198,12 @@ impl Admit for HttpState {
 
     fn admit_peer(&self, credential: Option<&str>, peer: Peer) -> Answer<Arc<dyn Api>> {
         self.clients.admit_peer(credential, peer)
+    }
+}
+
+impl Identify for HttpState {
+    fn identify(&self, caller: Credentials) -> Answer<Identity> {
+        self.clients.identify(caller)
     }
 }
 

@@ -20,7 +20,7 @@ use super::{
 };
 use drigs_client::api::{
     ActRequest, Api, ApiError, Consistency, ErrorKind, GpuView, JobAction, JobDetail, JobFilter,
-    JobView, TargetRef, TaskFilter, json, search,
+    JobView, MAX_PAGE_SIZE, TargetRef, TaskFilter, json, search,
 };
 use drigs_core::model::{Explanation, JobId, StateSet, TaskState};
 
@@ -40,6 +40,10 @@ pub(super) struct ListQuery {
     /// Return only jobs whose name, command, project or sweep has each of these words, in any case. One request searches about
     /// 100,000 jobs, so a page that has a next one can be short or empty.
     search: Option<String>,
+    /// Return only jobs that wait for this reason, such as `INFEASIBLE`. One request looks at 10,000 jobs, so a page that has a next
+    /// one can be short or empty.
+    #[param(pattern = "^[A-Z_]+$")]
+    reason: Option<String>,
     /// Omit the jobs that finished before this time: a duration ago (`7d`), a date or a time.
     since: Option<String>,
     /// Omit finished jobs.
@@ -82,13 +86,20 @@ pub(super) async fn list(
         user: query.user.clone(),
         queue: query.queue.clone(),
         name: query.name.clone(),
-        finished: !query.active,
-        limit,
+        finished: !query.active && query.reason.is_none(),
+        limit: if query.reason.is_some() { MAX_PAGE_SIZE } else { limit },
         before: query.cursor.as_deref().map(cursor).transpose()?,
         since: since.filter(|_| !query.active),
     };
-    let page =
+    let mut page =
         search::jobs(&*api, filter, query.search.as_deref(), Consistency::Linearizable).await?;
+    if let Some(reason) = &query.reason {
+        page.jobs.retain(|it| it.reason_code() == Some(reason));
+        if page.jobs.len() > limit as usize {
+            page.jobs.truncate(limit as usize);
+            page.next = page.jobs.last().map(|it| it.job_id);
+        }
+    }
     let jobs = match query.spec.unwrap_or(true) {
         true => with_details(&api, page.jobs).await?,
         false => page.jobs.into_iter().map(Job::from).collect(),
@@ -112,6 +123,7 @@ impl ListQuery {
             ("queue", self.queue.clone()),
             ("name", self.name.clone()),
             ("search", self.search.clone()),
+            ("reason", self.reason.clone()),
             ("since", self.since.clone()),
             flag("active", self.active),
             ("limit", self.limit.map(|limit| limit.to_string())),

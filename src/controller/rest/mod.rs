@@ -14,6 +14,7 @@ mod files;
 mod fleet;
 mod job_file;
 mod jobs;
+mod log_pages;
 mod logs;
 mod metrics;
 mod number;
@@ -31,6 +32,7 @@ mod update;
 mod usage;
 mod utilization;
 mod watch;
+mod whoami;
 
 use std::{sync::Arc, time::Duration};
 
@@ -136,10 +138,12 @@ fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
         .routes(routes!(sharing::grant, sharing::revoke))
         .routes(routes!(submission::submit_batch))
         .routes(routes!(logs::read))
+        .routes(routes!(log_pages::read))
         .routes(routes!(files::upload))
         .routes(routes!(artifacts::list))
         .routes(routes!(artifacts::download))
         .routes(routes!(output_files::list))
+        .routes(routes!(output_files::download))
         .merge(secrets::routes())
         .merge(datasets::routes())
         .merge(destinations::routes())
@@ -159,6 +163,7 @@ fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
         .routes(routes!(utilization::history))
         .routes(routes!(cluster::status))
         .routes(routes!(cluster::show))
+        .routes(routes!(whoami::whoami))
         .routes(routes!(watch::watch));
     router.split_for_parts()
 }

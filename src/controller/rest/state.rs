@@ -7,7 +7,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::Problem;
 use drigs_client::api::ErrorKind;
-use drigs_client::rpc::admit::Admit;
+use drigs_client::rpc::{admit::Admit, discovery::Identify};
 use drigs_core::model::UserName;
 
 /// A controller's local Raft status. `/v1/watch` notifies clients when it changes.
@@ -20,7 +20,7 @@ pub struct RaftStatus {
 }
 
 /// The interface through which HTTP handlers use the controller: to authenticate callers and to read its Raft status.
-pub trait Backend: Admit {
+pub trait Backend: Admit + Identify {
     fn pulse(&self) -> BoxFuture<'static, RaftStatus>;
     /// Returns the owner of jobs that are submitted without a user name.
     fn default_user(&self) -> UserName;

@@ -1,4 +1,4 @@
-//! `GET /v1/watch`: change notifications, so that the dashboard does not have to poll.
+//! `GET /v1/watch`: change notifications, so that clients do not have to poll.
 
 use std::{convert::Infallible, time::Duration};
 

@@ -24,8 +24,15 @@ use drigs_client::rpc::{account::is_root_or_self, peer::Peer};
 
 const KEY_HEADER: &str = "drigs-dashboard-key";
 /// The request headers that reach the controller.
-const FORWARDED: [&str; 6] =
-    ["accept", "accept-encoding", "content-type", "if-none-match", "last-event-id", "range"];
+const FORWARDED: [&str; 7] = [
+    "accept",
+    "accept-encoding",
+    "content-type",
+    "idempotency-key",
+    "if-none-match",
+    "last-event-id",
+    "range",
+];
 const MAX_BODY_BYTES: usize = 1 << 20;
 /// While this many connections are open, those of other users are closed without an error page.
 const BUSY_CONNECTIONS: usize = 64;
