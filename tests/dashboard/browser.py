@@ -20,7 +20,7 @@ def find():
 
 
 class Browser:
-    """One browser with one page."""
+    """One browser. Commands go to the tab that `session` names."""
 
     def __init__(self):
         self.home = tempfile.mkdtemp(prefix="drigs-dashboard-")
@@ -39,11 +39,21 @@ class Browser:
         for end in (theirs_in, theirs_out, *ends):
             os.close(end)
         self.buffer, self.number, self.session = b"", 0, None
-        self.complaints, self.navigations = [], 0
+        self.complaints, self.navigations, self.paused = [], 0, []
         target = next(it for it in self.call("Target.getTargets")["targetInfos"] if it["type"] == "page")
-        self.session = self.call("Target.attachToTarget", targetId=target["targetId"], flatten=True)["sessionId"]
+        self.attach(target["targetId"])
+
+    def attach(self, target):
+        self.session = None
+        self.session = self.call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]
         for domain in ("Page", "Runtime", "Log"):
             self.call(f"{domain}.enable")
+
+    def new_tab(self, window=False):
+        """Switches to a new tab, and returns its target."""
+        target = self.call("Target.createTarget", url="about:blank", newWindow=window)["targetId"]
+        self.attach(target)
+        return target
 
     def call(self, method, **params):
         self.number += 1
@@ -76,6 +86,8 @@ class Browser:
         params = message.get("params", {})
         if message.get("method") == "Page.frameNavigated":
             self.navigations += 1
+        elif message.get("method") == "Fetch.requestPaused":
+            self.paused.append(params["requestId"])
         elif message.get("method") == "Runtime.exceptionThrown":
             details = params["exceptionDetails"]
             self.complaints.append(details.get("exception", {}).get("description", details["text"]))
@@ -92,7 +104,17 @@ class Browser:
     def wait(self, script):
         """Until the expression is true; what it came to."""
         what = lambda: f"{script}\nThe page says:\n{self.run('document.body.innerText')[:3000]}"
-        return wait_for(what, lambda: self.run(script), interval=0.03)
+
+        def value():
+            try:
+                return self.run(script)
+            except RuntimeError as error:
+                # Signing in or out loads the page again.
+                if not str(error).startswith("Runtime.evaluate"):
+                    raise
+                return None
+
+        return wait_for(what, value, interval=0.03)
 
     def sees(self, text):
         return self.wait(f"document.body?.innerText.includes({json.dumps(text)})")
@@ -135,6 +157,11 @@ class Browser:
     def click(self, selector):
         """Presses the first such element that is there, as soon as it is."""
         self.wait(f"(() => {{ const it = document.querySelector({json.dumps(selector)}); it?.click(); return !!it; }})()")
+
+    def mouse_click(self, x, y, count=1):
+        """`count` is 2 for the second half of a double click."""
+        for kind in ("mousePressed", "mouseReleased"):
+            self.call("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=count)
 
     def shoot(self, path, full=False):
         picture = self.call("Page.captureScreenshot", format="png", captureBeyondViewport=full)

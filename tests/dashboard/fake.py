@@ -29,10 +29,8 @@ class Cluster:
 
     def __init__(self, jobs=10_000):
         self.dice = random.Random(7)
-        self.changed = threading.Condition()
         self.leader, self.term, self.applied = 1, 4, 1000
         self.token = None
-        self.streams = True
         self.acts, self.problems = [], []
         # Fixed responses by path. They replace the generated ones.
         self.responses = {"/v1/services": [], "/v1/datasets": []}
@@ -44,11 +42,9 @@ class Cluster:
         self.workers = self.make_workers()
 
     def change(self, **fields):
-        with self.changed:
-            for name, value in fields.items():
-                setattr(self, name, value)
-            self.applied += 1
-            self.changed.notify_all()
+        for name, value in fields.items():
+            setattr(self, name, value)
+        self.applied += 1
 
     def job(self, number, age):
         pick = self.dice.choice
@@ -140,11 +136,11 @@ class Cluster:
         jobs = self.jobs
         if value("active"):
             jobs = [job for job in jobs if job["status"] not in OVER]
-        for field in ("status", "user", "queue"):
+        for field in ("status", "user", "queue", "reason"):
             if value(field):
-                jobs = [job for job in jobs if job[field] == value(field)]
-        if value("name"):
-            jobs = [job for job in jobs if value("name") in job["name"]]
+                jobs = [job for job in jobs if job[field] in value(field).split(",")]
+        if value("search"):
+            jobs = [job for job in jobs if value("search") in job["name"]]
         if value("cursor"):
             jobs = [job for job in jobs if int(job["job_id"]) < int(value("cursor"))]
         page = jobs[:int(value("limit") or 100)]
@@ -170,6 +166,9 @@ class Handler(BaseHTTPRequestHandler):
         return self.server.cluster
 
     def do_GET(self):
+        if not self.server.is_open:
+            self.close_connection = True
+            return None
         url = urlsplit(self.path)
         query = parse_qs(url.query)
         if not url.path.startswith("/v1/"):
@@ -181,8 +180,8 @@ class Handler(BaseHTTPRequestHandler):
             return None
         if url.path in self.cluster.responses:
             return self.json(self.cluster.responses[url.path])
-        if url.path == "/v1/watch":
-            return self.watch()
+        if url.path == "/v1/whoami":
+            return self.json({"user": "ada", "role": "admin", "credential": "token ada", "job_owner": "ada"})
         if url.path == "/v1/events":
             return self.json([{"happened_at": "2026-01-31T12:00:00Z", "event": "WORKER_SILENT", "job_id": None, "workers": ["ampere"], "user": None, "by": None, "text": "ampere"}])
         if url.path == "/v1/utilization":
@@ -202,7 +201,7 @@ class Handler(BaseHTTPRequestHandler):
         return self.about_job(url.path, query)
 
     def about_job(self, path, query):
-        id, index, part = re.fullmatch(r"/v1/jobs/(\w+)(?:[.](\d+))?/?([\w-]*)", path).groups()
+        id, index, part = re.fullmatch(r"/v1/jobs/(\w+)(?:[.](\d+))?/?([\w/-]*)", path).groups()
         job = self.cluster.by_id.get(id)
         if not job:
             return self.problem(404, f"there is no job {id}")
@@ -225,8 +224,8 @@ class Handler(BaseHTTPRequestHandler):
             return self.curves([f"{id}.{it}" for it in query["tasks"][0].split(",")], query.get("key", [None])[0])
         if part == "output-files":
             return self.json({"attempts": [], "more": 0})
-        if part == "logs":
-            return self.logs(job)
+        if part == "logs/page":
+            return self.log_page(job, query)
         return self.json({**job, "held_by": "ada" if job["reason"] == "HELD" else None, "waits_for": [], "task_list": self.cluster.tasks(job)[:10]})
 
     def curves(self, ids, key):
@@ -274,48 +273,13 @@ class Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
-    def begin_stream(self, kind):
-        self.server.stream_sockets.append(self.connection)
-        self.send_response(200)
-        self.send_header("Content-Type", kind)
-        self.send_header("Connection", "close")
-        self.end_headers()
-        self.close_connection = True
-
-    def watch(self):
-        if not self.cluster.streams:
-            return self.problem(404, "no streams here")
-        self.begin_stream("text/event-stream")
-        cluster, seen = self.cluster, None
-        while self.server.is_open and cluster.streams:
-            with cluster.changed:
-                cluster.changed.wait_for(lambda: cluster.applied != seen or not self.server.is_open or not cluster.streams, timeout=5)
-                seen = cluster.applied
-            data = {"leader": cluster.leader, "term": cluster.term, "applied": seen, "answered_by": 2, "status": cluster.status()}
-            if not self.send_text(f"event: change\ndata: {json.dumps(data)}\n\n"):
-                return None
-        return None
-
-    def logs(self, job):
-        self.begin_stream("text/event-stream")
+    def log_page(self, job, query):
         steps = [f"  step {step * 50:>6}  loss {3.2 * 0.996**step:.4f}  lr 3.0e-04  tokens/s 41,{step:03}" for step in range(400)]
-        lines = ["\x1b[32mLoading\x1b[0m the tokenizer", "<b>not bold</b>", *steps]
-        is_heard = self.send_text("".join(f"data: {line}\n\n" for line in lines))
-        while is_heard and self.server.is_open and job["status"] == "RUNNING":
-            with self.cluster.changed:
-                self.cluster.changed.wait(timeout=1)
-            is_heard = self.send_text(f": still there\n\ndata: still at it, entry {self.cluster.applied}\n\n")
-        if is_heard:
-            self.send_text("event: end\n\n")
-
-    def send_text(self, text):
-        """Whether anybody still listens."""
-        try:
-            self.wfile.write(text.encode())
-            self.wfile.flush()
-            return True
-        except OSError:
-            return False
+        lines = [] if "cursor" in query else ["\x1b[32mLoading\x1b[0m the tokenizer", "<b>not bold</b>", *steps]
+        is_live = job["status"] == "RUNNING" and query["attempt"] == ["2"]
+        if is_live:
+            lines.append(f"still at it, entry {self.cluster.applied}")
+        self.json({"lines": lines, "unfinished": [], "cursor": "1", "has_more": False, "is_last": not is_live, "skips_start": False, "problems": []})
 
 
 class Server(ThreadingHTTPServer):
@@ -324,7 +288,6 @@ class Server(ThreadingHTTPServer):
     def __init__(self, port=0, cluster=None):
         self.cluster = cluster or Cluster()
         self.is_open = True
-        self.stream_sockets = []
         super().__init__(("127.0.0.1", port), Handler)
         self.url = f"http://127.0.0.1:{self.server_port}/"
         threading.Thread(target=self.serve_forever, daemon=True).start()
@@ -332,14 +295,8 @@ class Server(ThreadingHTTPServer):
     def handle_error(self, *_):
         """Browsers break connections off whenever they like."""
 
-    def open_streams(self):
-        """Counts the streams that are open. A stream notices that its reader has gone only when it writes, so this makes all write."""
-        self.cluster.change()
-        return sum(it.fileno() != -1 for it in self.stream_sockets)
-
     def close(self):
         self.is_open = False
-        self.cluster.change()
         self.shutdown()
         self.server_close()
 

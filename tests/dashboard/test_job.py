@@ -84,14 +84,12 @@ class Job(JobCase):
         self.assertEqual((self.texts(".ending"), self.bars()), (["Ended"] * 9 + ["Failed to start"], []))
 
     def test_only_a_running_attempt_is_live(self) -> None:
-        # The streams of a running job stay open.
         self.job["status"] = "RUNNING"
         self.open([{"status": "RUNNING"}])
         self.page.sees("Live")
         self.page.click(".timeline a")  # apache/airflow#55246
         self.page.wait("document.querySelector('job-output[attempt=\"1\"]')?.innerText.includes('tokenizer')")
         self.assertNotIn("Live", self.page.run("document.body.innerText"))
-        self.job["status"] = "COMPLETED"
         self.page.sees("End of output")
 
     def test_another_job_shows_its_own_output(self) -> None:

@@ -4,7 +4,7 @@ import unittest
 
 import browser
 import fake
-from drigs_testing import reserved_address, wait_for
+from drigs_testing import reserved_address
 
 VIEWS = ["", "jobs", "jobs?tab=all", "jobs/9998", "jobs/10000", "workers", "gpus", "queues", "cluster", "services", "datasets", "results?jobs=9,18"]
 
@@ -39,18 +39,15 @@ class Page(unittest.TestCase):
                     self.page.size(width, 900)
                     self.assertLessEqual(self.page.run("document.documentElement.scrollWidth"), width)
 
-    def test_a_page_that_was_left_keeps_no_connection(self):
-        """A browser has six for one place, and keeps pages for its "back" button."""
+    def test_a_page_that_was_left_is_live_after_back(self):
         running = next(job["job_id"] for job in self.cluster.jobs if job["status"] == "RUNNING")
-        for _ in range(7):
-            self.open(f"jobs/{running}")
-            self.page.sees("still at it")
-        self.page.run("globalThis.isSamePage = true")
-        self.page.call("Page.navigate", url="about:blank")
-        wait_for("the streams to close", lambda: not self.server.open_streams())
-        self.page.back()
+        self.open(f"jobs/{running}")
         self.page.sees("still at it")
-        self.assertTrue(self.page.run("globalThis.isSamePage"), "the streams closed only because the browser discarded the page")
+        self.page.call("Page.navigate", url="about:blank")
+        self.page.wait("location.href === 'about:blank'")
+        self.cluster.change(applied=4321)
+        self.page.back()
+        self.page.sees("still at it, entry 4322")
 
     def test_a_new_leader_is_seen_without_a_reload(self):
         self.page.sees("Leader: controller 1")
@@ -64,14 +61,6 @@ class Page(unittest.TestCase):
         self.page.sees("Controller 3 in term 5")
         self.page.sees("No leader")
         self.assertTrue(self.page.run("globalThis.isSamePage"))
-
-    def test_without_streams_the_controller_is_asked(self):
-        self.cluster.change(streams=False)
-        self.page.wait("document.querySelector('#link a')?.title.includes('Polling every second')")
-        self.cluster.change(leader=2, term=5)
-        self.page.sees("Leader: controller 2")
-        self.cluster.change(streams=True)
-        self.page.wait("document.querySelector('#link a')?.title === ''")
 
     def test_a_controller_that_went_away_is_missed_and_found_again(self):
         port = self.server.server_port
@@ -96,7 +85,7 @@ class Page(unittest.TestCase):
         self.page.sees("201 to 300")
 
     def test_what_users_write_stays_text(self):
-        self.open("jobs?name=img")
+        self.open("jobs?search=img")
         self.page.sees(fake.HOSTILE)
         self.page.press("j")
         self.page.press("Enter")
@@ -109,7 +98,7 @@ class Page(unittest.TestCase):
         self.page.wait("document.activeElement.type === 'search'")
         self.page.type("user:ada queue:night train")
         self.page.press("Enter")
-        self.page.wait("location.hash === '#/jobs?tab=active&user=ada&queue=night&name=train'")
+        self.page.wait("location.hash === '#/jobs?tab=all&user=ada&queue=night&search=train'")
         self.page.press("/")
         self.page.type("9998")
         self.page.press("Enter")

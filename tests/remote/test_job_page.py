@@ -59,7 +59,7 @@ class JobPage(ClusterTest):
         self.cluster.wait_for_state(job, "COMPLETED")
         self.open_job(job, self.ann)
         self.browser.wait(r"/Attempt 1: 1 file .* on worker-1 until /.test(document.body.innerText)")
-        self.browser.sees(f"drigs artifacts --output-files {job}")
+        self.browser.sees(f"drigs cp --attempt 1 {job}:. DIR")
 
     def test_the_age_of_the_stored_checkpoint_is_shown(self):
         job = self.cluster.submit("--checkpoint-sync", "--", "sh", "-c", "echo >$DRIGS_CHECKPOINT_DIR/step-1", token=self.ann)

@@ -1,9 +1,10 @@
 // The page: which view is shown, when it is read again, and the keys.
 
+import { Refusal, describe, get, isPermanent } from "./api.js";
 import * as cluster from "./cluster.js";
 import { help, say } from "./dialog.js";
 import { h, patch } from "./dom.js";
-import { many, now } from "./format.js";
+import { ago, many, now } from "./format.js";
 import * as gpus from "./gpus.js";
 import * as job from "./job.js";
 import * as jobs from "./jobs.js";
@@ -14,6 +15,7 @@ import { place } from "./parts.js";
 import * as queues from "./queues.js";
 import { datasets, services } from "./remote.js";
 import { comparison } from "./results.js";
+import { canSignOut, signIn, signOut } from "./session.js";
 import * as workers from "./workers.js";
 
 /** In the order of the keys 1 to 8. Each view has a `title`, says what it must `read`, and how to `draw` that. */
@@ -24,10 +26,16 @@ const READ_AGAIN_AFTER = 1000;
 // How busy and how warm GPUs are is no change of the cluster's.
 const READ_ANYWAY_AFTER = 5000;
 
-const main = document.getElementById("main");
+/** A page whose read takes longer says that it is not live. */
+const LATE_AFTER = 6000;
+
+const [main, nav, link, notice, accountBox] = ["main", "nav", "link", "notice", "account"].map((id) => document.getElementById(id));
 
 /** What `live` told last. */
-let news = { link: "connecting" };
+let news = null;
+let account = null;
+let taskCounts = null;
+let isReadingFrame = false;
 let visit = { stop: new AbortController() };
 
 function open() {
@@ -37,7 +45,7 @@ function open() {
   const stop = new AbortController();
   const query = Object.fromEntries(new URLSearchParams(search));
   const isNew = visit.path !== path;
-  visit = { path, name, id, query, stop, isNew, view: id ? job : { ...VIEWS, results: comparison }[name] ?? overview };
+  visit = { path, name, id, query, stop, isNew, reads: 0, drawn: 0, view: id ? job : { ...VIEWS, results: comparison }[name] ?? overview };
   document.title = `${visit.view.title(visit)} · DRIGS`;
   drawNavigation();
   if (isNew) {
@@ -57,27 +65,53 @@ async function refresh() {
   shown.isReading = true;
   do {
     shown.isStale = false;
-    try {
-      shown.data = await shown.view.read(shown, shown.stop.signal);
-      shown.refusal = null;
-    } catch (error) {
-      shown.refusal = error;
-    }
-    if (shown !== visit) return;
-    draw();
-    await new Promise((resolve) => setTimeout(resolve, READ_AGAIN_AFTER));
-  } while (shown.isStale && shown === visit);
+    const start = performance.now();
+    readFrame();
+    await readAndDraw(shown);
+    // A slow read, such as a search of all jobs, gets a longer rest.
+    await new Promise((resolve) => setTimeout(resolve, Math.min(Math.max(READ_AGAIN_AFTER, performance.now() - start), READ_ANYWAY_AFTER)));
+  } while ((shown.isStale || (shown.failure && !isPermanent(shown.failure))) && shown === visit);
   shown.isReading = false;
 }
 
+/** An action calls this beside `refresh`, so a read can be overtaken by a later one. */
+async function readAndDraw(shown) {
+  const [number, at] = [++shown.reads, now()];
+  const late = setTimeout(() => {
+    shown.isLate = true;
+    drawLink();
+  }, LATE_AFTER);
+  const outcome = await shown.view.read(shown, shown.stop.signal).then((data) => ({ data, readAt: at, failure: null }), (failure) => ({ failure }));
+  clearTimeout(late);
+  if (shown !== visit || number < shown.drawn) return;
+  Object.assign(shown, outcome, { drawn: number, isLate: false });
+  if (shown.failure && isPermanent(shown.failure)) shown.data = null;
+  try {
+    draw();
+  } catch (error) {
+    shown.failure = error;
+    reportError(error);
+  }
+  drawLink();
+}
+
+/** Reads what stands beside every view. The view's own read reports a failure. */
+async function readFrame() {
+  if (isReadingFrame) return;
+  isReadingFrame = true;
+  const [status, caller] = await Promise.all([get("v1/status"), account ?? get("v1/whoami")].map((it) => Promise.resolve(it).catch(() => null)));
+  isReadingFrame = false;
+  [taskCounts, account] = [status?.tasks ?? taskCounts, caller ?? account];
+  drawNavigation();
+}
+
 function draw() {
-  const { view, data, refusal } = visit;
-  visit.servedBy = news.answered_by;
-  const isDenied = refusal?.status >= 400 && refusal.status < 500;
+  const { view, data, failure } = visit;
+  visit.servedBy = news?.id;
   // While nobody can answer, what was known last stays.
-  if (isDenied) patch(main, [h("h1", {}, refusal.status === 404 ? "Not found" : "Request rejected"), h("p.empty", {}, refusal.message), h("a", { href: place("") }, "Back to overview")]);
-  else if (data) patch(main, view.draw(data, visit, refresh));
-  else patch(main, [h("h1", {}, view.title(visit)), h("p.empty", {}, refusal.status ? refusal.message : "The controller is unreachable.")]);
+  if (data) patch(main, view.draw(data, visit, () => readAndDraw(visit)));
+  else if (isPermanent(failure)) patch(main, [h("h1", {}, failure.status === 404 ? "Not found" : "Request rejected"), h("p.empty", {}, failure.message), h("a", { href: place("") }, "Back to overview")]);
+  else patch(main, [h("h1", {}, view.title(visit)), h("p.empty", {}, describe(failure))]);
   main.removeAttribute("aria-busy");
   if (isFinding) find();
   // What had the focus may have gone with the view before.
@@ -86,35 +120,42 @@ function draw() {
 }
 
 function hear(latest) {
-  const hasChanged = latest.link !== news.link || latest.applied !== news.applied || latest.leader !== news.leader;
-  news = { ...latest, status: latest.status ?? news.status };
-  if (latest.link !== "gone" && rememberLeader(latest.leader ?? null, latest.term, now()) && latest.leader) say(`Controller ${latest.leader} is now the leader.`);
+  const hasChanged = ["isGone", "applied", "leader"].some((field) => latest[field] !== news?.[field]);
+  news = latest;
+  if (!latest.isGone && rememberLeader(latest.leader ?? null, latest.term, now()) && latest.leader) say(`Controller ${latest.leader} is now the leader.`);
   drawLink();
-  drawNavigation();
   if (hasChanged) refresh();
 }
 
 function drawNavigation() {
-  const tasks = news.status?.tasks;
-  const notes = { jobs: tasks && many(tasks.running + tasks.queued, "task") };
-  patch(document.getElementById("nav"), Object.entries(VIEWS).map(([name, view]) =>
+  const notes = { jobs: taskCounts && many(taskCounts.running + taskCounts.queued, "task") };
+  patch(nav, Object.entries(VIEWS).map(([name, view]) =>
     h("a", { key: name, href: place(name), "aria-current": visit.name === name && "page" }, view.title(visit), notes[name] && h("span.note", { title: "Running and queued tasks" }, notes[name]))));
+  patch(accountBox, [
+    account && h("p", { title: account.credential }, h("b", {}, account.user ?? account.job_owner), " ", h("small", {}, account.role)),
+    account && h("a", { href: place("jobs", { tab: "all", user: account.job_owner }) }, "My jobs"),
+    h("button.small", { key: "session", type: "button", onclick: canSignOut ? signOut : () => signIn(false) }, canSignOut ? "Sign out" : "Sign in"),
+  ]);
+}
+
+/** Returns the state's name, a heading and an explanation if the page is not live. */
+function whyNotLive() {
+  const { failure, isLate } = visit;
+  if (news?.isGone) return ["Disconnected", "This controller is unreachable.", "Jobs keep running. This page reconnects automatically. You can also open the dashboard on another controller."];
+  if (news && !news.leader) return ["No leader", "The cluster has no leader.", "Running jobs continue, but no job can be submitted or started until a majority of the controllers is connected."];
+  if (failure && !isPermanent(failure)) return ["Not live", "This page is not live.", `${failure instanceof Refusal ? describe(failure) : "It could not be updated."} It keeps trying.`];
+  return isLate ? ["Not live", "This page is not live.", "It is waiting for the controller."] : [];
 }
 
 function drawLink() {
-  const { link, leader, answered_by: here } = news;
-  const away = link === "gone" || !leader;
-  patch(document.getElementById("link"), [
-    h(`span.lamp.${away ? "off" : "on"}`, {}),
-    h("a", { href: place("cluster"), title: link === "polling" ? "Polling every second because the event stream is unavailable" : "" },
-      link === "gone" ? "Disconnected" : leader ? `Leader: controller ${leader}` : "No leader"),
-    !away && h("small", {}, here === leader ? "Connected to the leader" : `Connected to controller ${here}`),
+  const [state, heading, text] = whyNotLive();
+  patch(link, (state || news) && [
+    h(`span.lamp.${state ? "off" : "on"}`, {}),
+    h("a", { href: place("cluster") }, state ?? `Leader: controller ${news.leader}`),
+    !state && h("small", {}, news.id === news.leader ? "Connected to the leader" : `Connected to controller ${news.id}`),
   ]);
-  const notice = document.getElementById("notice");
-  notice.hidden = !away;
-  patch(notice, link === "gone"
-    ? [h("b", {}, "This controller is unreachable."), " Jobs keep running. This page shows the last known state and reconnects automatically. You can also open the dashboard on another controller."]
-    : [h("b", {}, "The cluster has no leader."), " Running jobs continue, but no job can be submitted or started until a majority of the controllers is connected."]);
+  notice.hidden = !state;
+  patch(notice, state ? [h("b", {}, heading), ` ${text}`, visit.data && [" Last update: ", ago(visit.readAt), "."]] : []);
 }
 
 function press(event) {
@@ -167,8 +208,7 @@ function step(by) {
 
 addEventListener("hashchange", open);
 addEventListener("keydown", press);
-// What a controller refuses is said, whichever button asked for it.
-addEventListener("unhandledrejection", ({ reason }) => reason?.status && say(reason.message));
+document.addEventListener("visibilitychange", () => document.hidden || refresh());
 document.getElementById("help").addEventListener("click", help);
 document.querySelector(".skip").addEventListener("click", (event) => {
   event.preventDefault();

@@ -1,6 +1,6 @@
 // The cluster's load over time, from the controllers' history: two small charts above one time line.
 
-import { get } from "./api.js";
+import { describe, get } from "./api.js";
 import { h, patch } from "./dom.js";
 import { clock, count, duration, moment, percent } from "./format.js";
 
@@ -60,7 +60,8 @@ class UsageChart extends HTMLElement {
       h("button.small", { type: "button", "aria-pressed": String(period === this.#period), onclick: () => this.#choose(period) }, label);
     patch(this, [
       h("div.periods", { role: "group", "aria-label": "Period" }, Object.entries(PERIODS).map(choice)),
-      this.#report ? content(this.#report, pointed) : h("p.quiet", {}, this.#error ? `Cannot load the history: ${this.#error.message}` : "Loading …"),
+      this.#report ? content(this.#report, pointed) : !this.#error && h("p.quiet", {}, "Loading …"),
+      this.#error && h("p.bad", {}, `Cannot load the history. ${describe(this.#error)}`),
     ]);
   }
 }

@@ -1,13 +1,15 @@
 // Questions to the reader, and what is said in between.
 
-import { h } from "./dom.js";
+import { h, patch } from "./dom.js";
 
 /**
  * Asks, and answers with what was typed (`true` where there is no field), or with `null` for a no.
  * Esc and the second button are a no, unless it must be answered.
+ * @param {{ title: string, text: string, field?: { label: string, type?: string, value?: string }, yes: string, no?: string, danger?: boolean, mustAnswer?: boolean }} _
+ * @returns {Promise<any>}
  */
 export function question({ title, text, field, yes, no = "Cancel", danger = false, mustAnswer = false }) {
-  const input = field && h("input", { name: "answer", type: field.type ?? "text", required: mustAnswer, autocomplete: "off", autofocus: true });
+  const input = field && h("input", { name: "answer", type: field.type ?? "text", value: field.value ?? "", required: mustAnswer, autocomplete: "off", autofocus: true });
   const form = h("form", { method: "dialog" },
     h("h2", { id: "question" }, title),
     h("p", {}, text),
@@ -16,6 +18,8 @@ export function question({ title, text, field, yes, no = "Cancel", danger = fals
       !mustAnswer && h("button", { type: "button", onclick: () => dialog.close() }, no),
       h(danger ? "button.danger" : "button.primary", { type: "submit", value: "yes" }, yes)));
   const dialog = show(form, "question");
+  // The double click that opened it must not answer it.
+  dialog.addEventListener("click", (event) => event.detail > 1 && event.preventDefault());
   if (mustAnswer) dialog.addEventListener("cancel", (event) => event.preventDefault());
   return new Promise((resolve) => {
     dialog.addEventListener("close", () => {
@@ -51,12 +55,20 @@ function show(form, labelledBy) {
   return dialog;
 }
 
+const said = document.getElementById("said");
+const warning = document.getElementById("warning");
 let silence;
 
 /** A line that goes away by itself. */
 export function say(text) {
-  const place = document.getElementById("said");
-  place.textContent = text;
+  said.textContent = text;
   clearTimeout(silence);
-  silence = setTimeout(() => (place.textContent = ""), 6000);
+  silence = setTimeout(() => (said.textContent = ""), 6000);
+}
+
+/** A message that stays until it is dismissed or replaced. Without a `title`, removes the last one. */
+export function warn(title = "", ...sentences) {
+  if (title) said.textContent = "";
+  warning.hidden = !title;
+  patch(warning, title ? [h("p", {}, h("b", {}, title), " ", sentences.join(" ")), h("button.small", { type: "button", onclick: () => warn() }, "Dismiss")] : []);
 }

@@ -1,13 +1,14 @@
 // One job: what it prints, why it waits or how it ended, its tasks, and what was asked for.
 
+import { actionButton } from "./actions.js";
 import { get, post } from "./api.js";
-import { question, say } from "./dialog.js";
+import { question, say, warn } from "./dialog.js";
 import { h } from "./dom.js";
 import { bytes, capital, clockAndAge, count, duration, many, moment, now, shortDuration } from "./format.js";
 import { listShown } from "./jobs.js";
 import { metricsSection, readMetrics } from "./metrics.js";
 import "./output.js";
-import { badge, factList, hasFailed, howItEnded, isActive, isOver, place, section, whyItWaits } from "./parts.js";
+import { badge, factList, hasFailed, howItEnded, isOver, place, section, whyItWaits } from "./parts.js";
 import { outputFilesSection, readOutputFiles } from "./output_files.js";
 import { artifactsSection, checkpointSection, readArtifacts, readCheckpoint, readService, serviceSection } from "./remote.js";
 import { readShownCurves, readTasks, tasksSection } from "./results.js";
@@ -28,12 +29,14 @@ export async function read(visit, signal) {
     task === undefined ? [] : get(`v1/jobs/${id}.${task}/tasks`, signal),
   ]);
   const tasks = await readTasks(job, query, signal);
-  // The output shown is that of the task asked for, or of the first that has any; then it stays with that one.
-  const chosen = asked[0] ?? [...job.task_list, ...tasks.items].find((it) => it.started_at || it.ended);
+  // The page shows the task asked for, or the first that failed, or the first that has any output; then it stays with that one.
+  const failed = !asked.length && job.is_array && isOver(job.status) && job.tasks.failed > 0 && !query.state ? await get(`v1/jobs/${id}/tasks?status=FAILED&limit=1`, signal) : [];
+  const chosen = asked[0] ?? failed[0] ?? [...job.task_list, ...tasks.items].find((it) => it.started_at || it.ended);
   visit.task = chosen?.index;
-  const [outputFiles, artifacts, checkpoint, service, metrics, history, curves] = await Promise.all([
-    readOutputFiles(job, chosen, visit.outputFiles, signal),
-    readArtifacts(job, chosen, visit.artifacts, signal),
+  const [taskExplanation, outputFiles, artifacts, checkpoint, service, metrics, history, curves] = await Promise.all([
+    job.is_array && chosen && chosen.status !== "RUNNING" && !isOver(chosen.status) && get(`v1/jobs/${chosen.task_id}/explain`, signal),
+    readOutputFiles(job, chosen, query, visit.outputFiles, signal),
+    readArtifacts(job, chosen, query, visit.artifacts, signal),
     readCheckpoint(job, chosen, signal),
     readService(job, signal),
     readMetrics(job, chosen, query.attempt, signal),
@@ -41,15 +44,16 @@ export async function read(visit, signal) {
     readShownCurves(tasks.items, query, signal),
   ]);
   Object.assign(visit, { outputFiles, artifacts, history });
-  return { job, explanation, tasks, chosen, outputFiles, artifacts, checkpoint, service, metrics, history, curves };
+  return { job, explanation, taskExplanation, tasks, chosen, outputFiles, artifacts, checkpoint, service, metrics, history, curves };
 }
 
-export function draw({ job, explanation, tasks, chosen, outputFiles, artifacts, checkpoint, service, metrics, history, curves }, { query }, refresh) {
+export function draw({ job, explanation, taskExplanation, tasks, chosen, outputFiles, artifacts, checkpoint, service, metrics, history, curves }, { query }, refresh) {
   return [
     h("p.crumbs", {}, h("a", { href: listShown(), "data-key": "Escape" }, "Jobs"), ` / ${job.job_id}`),
-    h("div.head", {}, h("h1", {}, job.name || `Job ${job.job_id}`, " ", badge(job.status)), actions(job, refresh)),
+    h("div.head", {}, h("h1", {}, job.name || `Job ${job.job_id}`, " ", badge(job.status)), actions(job, chosen, query, refresh)),
     h("pre.command.wraps", { tabindex: 0, "aria-label": "Command" }, commandOf(jobFileOf(job.spec).execution)),
     explanationOf(job, explanation, tasks.items),
+    taskExplanation && h("div.explanation.queued", { key: "task" }, whyWaiting(`Task ${chosen.index}: `, taskExplanation)),
     history && timelineSection(job, chosen, history, query),
     tasksSection(job, tasks, curves, chosen, query),
     h("div.beside", { key: "columns" },
@@ -57,8 +61,8 @@ export function draw({ job, explanation, tasks, chosen, outputFiles, artifacts, 
         outputOf(job, chosen, query),
         metrics && metricsSection(job, metrics),
         checkpoint && checkpointSection(checkpoint),
-        artifacts && artifactsSection(job, artifacts),
-        outputFiles && outputFilesSection(job, outputFiles)),
+        artifacts && artifactsSection(job, artifacts, query),
+        outputFiles && outputFilesSection(job, outputFiles, query)),
       h("div", { key: "about" }, service && serviceSection(service), section("About", about(job)))),
   ];
 }
@@ -81,16 +85,23 @@ const START_LABELS = {
   NOT_BEFORE: "Expected to start not before",
 };
 
-function explanationOf(job, { lines = [], ahead, earliest_start: start, start_basis: basis }, listed) {
-  const { ended, reason, status, tasks } = job;
+function whyWaiting(who, { reason, lines = [], ahead, earliest_start: start, start_basis: basis }) {
+  return [
+    h("p.lead", {}, capital(who + whyItWaits(reason))),
+    h("ul", {}, lines.map((line) => h("li", {}, capital(line)))),
+    ahead !== null && h("p", {}, ahead ? `${many(ahead, "job")} ${ahead === 1 ? "is" : "are"} ahead in the queue.` : "This job is first in the queue."),
+    start && h("p", {}, `${START_LABELS[basis ?? "NOT_BEFORE"]}: `, clockAndAge(start), "."),
+  ];
+}
+
+function explanationOf(job, explanation, listed) {
+  const { ended, status, tasks } = job;
+  const waiting = tasks.queued + tasks.pending;
   const text = [];
   if (hasFailed(job)) text.push(h("p.lead", {}, howItEnded(ended)), ended.message && h("p", {}, ended.message));
-  if (reason || (!isOver(status) && status !== "RUNNING")) {
-    const others = status === "RUNNING" && `${many(tasks.queued + tasks.pending, "task")} not started: `;
-    text.push(h("p.lead", {}, others || "", others ? whyItWaits(reason) : capital(whyItWaits(reason))));
-    text.push(h("ul", {}, lines.map((line) => h("li", {}, capital(line)))));
-    if (ahead !== null) text.push(h("p", {}, ahead ? `${many(ahead, "job")} ${ahead === 1 ? "is" : "are"} ahead in the queue.` : "This job is first in the queue."));
-    if (start) text.push(h("p", {}, `${START_LABELS[basis ?? "NOT_BEFORE"]}: `, clockAndAge(start), "."));
+  if (!isOver(status) && (status !== "RUNNING" || waiting > 0)) {
+    const others = status === "RUNNING" ? `${many(waiting, "task")} not started: ` : "";
+    text.push(whyWaiting(others, { ...explanation, reason: job.reason ?? explanation.reason }));
   } else {
     // The lines of a waiting job include its warnings.
     const isShownWithTasks = (/** @type {string} */ warning) => listed.some((task) => task.results_error && warning.endsWith(`: ${task.results_error}`));
@@ -107,12 +118,15 @@ function outputOf(job, task, query) {
   const select = (label, name, values, value) =>
     h("label", {}, `${label} `, h("select", { value, onchange: (event) => (location.hash = show({ [name]: event.target.value })) }, values.map((it) => h("option", { value: it }, it))));
   return section("Output",
-    h("div.choices", { "data-ended": !isActive(task.status) || Number(attempt) < task.attempt },
+    h("div.choices", {},
       job.is_array && h("span", {}, `Task ${task.index}`),
+      job.is_array && isOver(task.status) && rerunButtons(job, task, query),
       attempts.length > 1 && select("Attempt", "attempt", attempts, attempt),
       parts > 1 && select(capital(part), part, ["all", ...Array(parts).keys()], number),
       parts > MAX_MERGED_PARTS && number === "all" && h("span", {}, `Showing the first ${MAX_MERGED_PARTS} ${part}s`)),
-    task.attempt === 0 && isOver(task.status) ? h("p.quiet", {}, "This task never started.") : h("job-output", { key: [task.task_id, attempt, number].join("."), task: `${job.job_id}.${task.index}`, attempt, ...(number !== "all" && { [part]: number }) }));
+    task.attempt === 0
+      ? h("p.quiet", {}, isOver(task.status) ? "This task never started." : "This task has not started.")
+      : h("job-output", { key: [task.task_id, attempt, number].join("."), task: `${job.job_id}.${task.index}`, attempt, ...(number === "all" ? { parts } : { [part]: number }) }));
 }
 
 /** The kind and number of a job's outputs. Ranks that a launcher starts share the output of their node. */
@@ -166,20 +180,68 @@ function about(job) {
   return [factList(facts), h("details", {}, h("summary", {}, "Job file and settings"), factList(settings), h("pre.spec.wraps", {}, yaml(jobFileOf(job.spec))))];
 }
 
-function actions(job, refresh) {
-  const act = (action) => async () => {
-    const { message } = await post(`v1/jobs/${job.job_id}/${action}`);
-    say(message);
-    refresh();
-  };
-  const cancel = async () => {
-    const what = job.status === "RUNNING" ? "Running tasks get the stop signal and are killed after the grace period." : "The job will be removed from the queue.";
-    if (await question({ title: `Cancel job ${job.job_id}?`, text: `${job.name}, submitted by ${job.user}. ${what}`, yes: "Cancel the job", no: "Keep the job", danger: true })) await act("cancel")();
-  };
-  const button = (text, onclick, name = "button") => h(name, { type: "button", key: text, onclick }, text);
+function actions(job, chosen, query, refresh) {
+  const { job_id: id, status, tasks } = job;
+  const button = (text, path, confirm, name) => actionButton({
+    text,
+    subject: `job ${id}`,
+    confirm,
+    send: async () => {
+      say((await post(`v1/jobs/${id}/${path}`)).message);
+      await refresh();
+    },
+  }, name);
+  const unsuccessful = tasks.failed + tasks.cancelled;
+  const confirmRequeue = () => question({
+    title: `Requeue job ${id}?`,
+    text: job.is_array
+      ? `This restarts ${many(unsuccessful, "task")} that failed or ${unsuccessful === 1 ? "was" : "were"} cancelled, and discards their results. Completed tasks are kept.`
+      : "The job starts again, and its results are discarded. To keep them, use Rerun.",
+    yes: "Requeue",
+    danger: true,
+  });
+  const confirmCancel = () => question({
+    title: `Cancel job ${id}?`,
+    text: `${job.name}, submitted by ${job.user}. ${status === "RUNNING" ? "Running tasks get the stop signal and are killed after the grace period." : "The job will be removed from the queue."}`,
+    yes: "Cancel the job",
+    no: "Keep the job",
+    danger: true,
+  });
   return h("div.actions", {},
-    isOver(job.status) && job.status !== "COMPLETED" && button("Requeue", act("requeue")),
-    job.held_by && button("Release", act("release")),
-    ["QUEUED", "PENDING"].includes(job.status) && !job.held_by && button("Hold", act("hold")),
-    !isOver(job.status) && button("Cancel", cancel, "button.danger"));
+    isOver(status) && rerunButtons(job, job.is_array ? undefined : chosen, query),
+    isOver(status) && unsuccessful > 0 && button("Requeue", "requeue?status=FAILED,CANCELLED", confirmRequeue),
+    !isOver(status) && [
+      job.held_by ? button("Release", "release") : tasks.queued + tasks.pending > 0 && button("Hold", "hold"),
+      button("Cancel", "cancel", confirmCancel, "button.danger"),
+    ]);
+}
+
+/** The idempotency key of each rerun that has not succeeded, so that repeating one whose answer was lost makes no second job. */
+const rerunKeys = new Map();
+
+/** The buttons that submit `task` again, or without one, the whole job. */
+function rerunButtons(job, task, query) {
+  const isPart = job.is_array && task;
+  const [noun, target] = isPart ? ["task", task.task_id] : ["job", job.job_id];
+  const submit = async (parameters) => {
+    const path = `v1/jobs/${target}/rerun?${new URLSearchParams(parameters)}`;
+    if (!rerunKeys.has(path)) rerunKeys.set(path, crypto.getRandomValues(new Uint32Array(4)).join("-"));
+    const { job_id: id, message, warnings } = await post(path, { body: "{}", headers: { "Idempotency-Key": rerunKeys.get(path) } });
+    rerunKeys.delete(path);
+    if (warnings.length) warn(message, ...warnings.map((warning) => `${capital(warning)}.`));
+    else say(message);
+    location.hash = place(`jobs/${id}`);
+  };
+  const button = (verb, text, send, field) => actionButton({
+    text: isPart ? `${verb} task` : verb,
+    subject: isPart ? target : `job ${target}`,
+    confirm: () => question({ title: `${verb} ${noun} ${target}?`, text: `${text} The original keeps its output and results.`, field, yes: verb }),
+    send,
+  }, isPart ? "button.small" : "button");
+  const attemptField = task?.attempt > 1 && { label: "Attempt to continue, if several have left files", type: "number", value: query.attempt };
+  return [
+    button("Rerun", "A new job starts from the beginning, with the same files and settings.", () => submit({})),
+    job.started_at && button("Resume", `A new job continues from the files and the checkpoint that this ${noun} has left.`,
+      (attempt) => submit({ resume: true, ...(attemptField && attempt && { attempt }) }), attemptField || undefined),
+  ];
 }

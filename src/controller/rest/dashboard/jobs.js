@@ -1,11 +1,12 @@
 // The list of jobs: a page at a time, however many there are.
 
-import { getPage } from "./api.js";
+import { getJobs } from "./api.js";
 import { h } from "./dom.js";
 import { count } from "./format.js";
 import { badge, empty, place, rowLink, since, table, whereOrWhy } from "./parts.js";
 
 const PAGE = 100;
+const FILTERS = ["user", "queue", "reason", "search"];
 
 const TABS = {
   active: ["Active", { active: true }],
@@ -28,31 +29,32 @@ export const listShown = () => shown;
 
 export const title = () => "Jobs";
 
+/** The query's `cursor` lists the cursors of all pages up to this one, so that a shared link leads to the newer pages too. */
+const cursorsOf = ({ cursor }) => cursor?.split(",") ?? [];
+
 export async function read({ query }, signal) {
-  const { tab = "active", name, user, queue, cursor } = query;
-  const [, states] = TABS[tab] ?? TABS.all;
-  const search = new URLSearchParams({ limit: PAGE, spec: false, ...states });
-  for (const [key, value] of Object.entries({ name, user, queue, cursor })) if (value) search.set(key, value);
-  return getPage(`v1/jobs?${search}`, signal);
+  const [, states] = TABS[query.tab ?? "active"] ?? TABS.all;
+  const filter = Object.fromEntries(FILTERS.filter((name) => query[name]).map((name) => [name, query[name]]));
+  return { filter, ...(await getJobs({ ...states, ...filter, limit: PAGE, cursor: cursorsOf(query).at(-1) }, signal)) };
 }
 
-export function draw({ items: jobs, next }, { query }) {
-  const { tab = "active", cursor, page = "1", ...filter } = query;
-  const first = (Number(page) - 1) * PAGE + 1;
-  const newest = place("jobs", { tab, ...filter });
+export function draw({ jobs, next, filter }, { query }) {
+  const { tab = "active" } = query;
+  const cursors = cursorsOf(query);
+  const first = cursors.length * PAGE + 1;
+  const page = (trail) => place("jobs", { tab, ...filter, cursor: trail.join() });
   shown = place("jobs", query);
   return [
-    h("div.head", {}, h("h1", {}, "Jobs"), h("button.compare", { type: "button", onclick: compareSelected }, "Compare results"), searchForm(tab, filter)),
+    h("div.head", {}, h("h1", {}, "Jobs"), h("button.compare", { type: "button", onclick: compareSelected }, "Compare results"), searchForm(filter)),
     h("nav.tabs", { "aria-label": "States" }, Object.entries(TABS).map(([name, [text]]) =>
       h("a", { href: place("jobs", { ...filter, tab: name }), "aria-current": name === tab && "page" }, text))),
     jobs.length
       ? table("Jobs", COLUMNS, jobs.map((job) => row(job, tab)))
       : empty("No matching jobs. ", tab !== "all" && h("a", { href: place("jobs", { ...filter, tab: "all" }) }, "Search all jobs")),
     h("nav.pages", { "aria-label": "Pages" },
-      cursor && h("a", { href: newest }, "Newest"),
-      cursor && h("button", { type: "button", "data-key": "p", onclick: () => history.back() }, "Newer"),
+      cursors.length > 0 && [h("a", { href: page([]) }, "Newest"), h("a", { href: page(cursors.slice(0, -1)), "data-key": "p" }, "Newer")],
       jobs.length > 0 && h("span", {}, `${count(first)} to ${count(first + jobs.length - 1)}`),
-      next && h("a", { href: place("jobs", { tab, ...filter, cursor: next, page: Number(page) + 1 }), "data-key": "n" }, "Older")),
+      next && h("a", { href: page([...cursors, next]), "data-key": "n" }, "Older")),
   ];
 }
 
@@ -74,34 +76,34 @@ function row(job, tab) {
     h("td.number.from-medium", {}, since(job)));
 }
 
-const WORD = /^(user|queue):(.*)$/;
+const WORD = /^(user|queue|reason):(.*)$/;
 
-/** One field for all: words are looked for in names, `user:ada` and `queue:night` say what they say, a number is a job. */
-function searchForm(tab, filter) {
-  const text = ({ name, user, queue }) => [user && `user:${user}`, queue && `queue:${queue}`, name].filter(Boolean).join(" ");
+/** Searches the jobs in all states. Words are looked for in names, commands, projects and sweeps, `user:ada` says what it says, a number is a job. */
+function searchForm(filter) {
+  const text = ({ search, user, queue, reason }) => [user && `user:${user}`, queue && `queue:${queue}`, reason && `reason:${reason}`, search].filter(Boolean).join(" ");
   return h("form.search", {
     role: "search",
     onsubmit: (event) => {
       event.preventDefault();
       const field = event.target.elements.find;
       field.blur();
-      location.hash = answer(field.value.trim(), tab);
+      location.hash = answer(field.value.trim());
       // The results may arrive while the next search is being typed, and must not replace it.
       field.wanted = text(Object.fromEntries(new URLSearchParams(location.hash.split("?")[1])));
     },
   },
-  h("input", { name: "find", type: "search", value: text(filter), placeholder: "Name, ID, user:ada, queue:night", "aria-label": "Search jobs", "aria-keyshortcuts": "/", autocomplete: "off", spellcheck: "false" }),
+  h("input", { name: "find", type: "search", value: text(filter), placeholder: "Name, command, ID, user:ada, queue:night", "aria-label": "Search jobs", "aria-keyshortcuts": "/", autocomplete: "off", spellcheck: "false" }),
   h("kbd", { "aria-hidden": "true" }, "/"));
 }
 
-function answer(text, tab) {
+function answer(text) {
   if (/^\d+$/.test(text)) return place(`jobs/${text}`);
-  const query = { tab };
+  const query = { tab: "all" };
   const names = [];
   for (const word of text.split(/\s+/)) {
     const [, key, value] = word.match(WORD) ?? [];
     if (key) query[key] = value;
     else names.push(word);
   }
-  return place("jobs", { ...query, name: names.join(" ") });
+  return place("jobs", { ...query, search: names.join(" ") });
 }

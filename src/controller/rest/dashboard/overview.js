@@ -1,40 +1,52 @@
 // What an operator looks at every morning: is anything wrong, what waits and why, and how busy the machines are.
 
-import { get } from "./api.js";
+import { get, getJobs } from "./api.js";
 import "./chart.js";
 import { h } from "./dom.js";
 import { ago, bytesBeside, bytesOf, capital, count, many, moment, words } from "./format.js";
-import { byName, empty, howItEnded, isFree, isOnline, isWell, jobOf, meter, place, rowLink, section, whyItWaits } from "./parts.js";
+import { byName, empty, howItEnded, isActive, isFree, isOnline, isWell, jobOf, meter, place, rowLink, section, whyItWaits } from "./parts.js";
 
 // There may be many thousands; the newest of them tell what is the matter.
 const LOOKED_AT = 500;
 const FAILURES = 6;
 /** From so many GPUs on, each is drawn smaller: what waits should still be in sight. */
 const CROWD = 64;
+/** The time between two searches for infeasible jobs, as a multiple of what one takes. */
+const SCAN_SPACING = 20;
+
+let known = { until: 0 };
 
 export const title = () => "Overview";
 
 export async function read(_, signal) {
-  const jobs = (query) => get(`v1/jobs?${new URLSearchParams({ spec: false, ...query })}`, signal);
-  const [status, waiting, withFailedTasks, workers, gpus] = await Promise.all([
+  const jobs = (query) => getJobs({ limit: LOOKED_AT, ...query }, signal);
+  const [status, waiting, { jobs: withFailedTasks }, workers, gpus] = await Promise.all([
     get("v1/status", signal),
-    Promise.all(["QUEUED", "PENDING"].map((status) => jobs({ status, limit: LOOKED_AT }))).then(distinct),
-    jobs({ status: "FAILED", limit: LOOKED_AT }),
+    jobs({ status: "QUEUED,PENDING" }),
+    jobs({ status: "FAILED" }),
     get("v1/workers", signal),
     get("v1/gpus", signal),
   ]);
+  const infeasible = waiting.next ? await readInfeasible(signal) : { jobs: waiting.jobs.filter((job) => job.reason === "INFEASIBLE") };
   const failed = withFailedTasks.filter((job) => job.completed_at);
   // They come by when they were submitted, and whoever ran for days fails late.
   failed.sort((one, other) => moment(other.completed_at) - moment(one.completed_at));
   workers.sort(byName);
-  return { status, waiting, failed: failed.slice(0, FAILURES), workers, gpus };
+  return { status, waiting, infeasible, failed: failed.slice(0, FAILURES), workers, gpus };
 }
 
-/** A state filter matches any task of a job, so an array can be in several lists. */
-const distinct = (lists) => [...new Map(lists.flat().map((job) => [job.job_id, job])).values()];
+/** This looks at every waiting job, so not at every change. */
+async function readInfeasible(signal) {
+  if (performance.now() >= known.until) {
+    const start = performance.now();
+    const found = await getJobs({ reason: "INFEASIBLE", limit: LOOKED_AT }, signal);
+    known = { found, until: start + SCAN_SPACING * (performance.now() - start) };
+  }
+  return known.found;
+}
 
-export function draw({ status, waiting, failed, workers, gpus }) {
-  const troubles = [...status.problems.map(clusterTrouble), ...jobTroubles(waiting)];
+export function draw({ status, waiting, infeasible, failed, workers, gpus }) {
+  const troubles = [...status.problems.map(clusterTrouble), ...jobTroubles(infeasible)];
   return [
     h("div.head", {}, h("h1", {}, troubles.length ? `${many(troubles.length, "problem")} found` : "Cluster is healthy")),
     troubles.length > 0 && h("ul.troubles", {}, troubles.map(([href, what, detail]) => h("li", { key: what }, rowLink(href, what), detail && h("span", {}, `: ${detail}`)))),
@@ -44,7 +56,7 @@ export function draw({ status, waiting, failed, workers, gpus }) {
       h("div", {},
         section("Usage", h("usage-chart")),
         section("Recent failures", failed.length ? h("ul.lines", {}, failed.map(failure)) : empty("No job has failed."))),
-      section("Waiting jobs by reason", waiting.length ? reasons(waiting) : empty("No waiting jobs."))),
+      section("Waiting jobs by reason", waiting.jobs.length ? reasons(waiting) : empty("No waiting jobs."))),
   ];
 }
 
@@ -53,9 +65,8 @@ function clusterTrouble({ kind, machine, cause, remedy }) {
   return [place(page), machine ? `${machine}: ${cause}` : capital(cause), remedy];
 }
 
-function jobTroubles(waiting) {
-  const never = waiting.filter((job) => job.reason === "INFEASIBLE").length;
-  return never ? [[place("jobs", { tab: "queued" }), `${many(never, "job")} cannot run on any worker`, ""]] : [];
+function jobTroubles({ jobs, next }) {
+  return jobs.length ? [[place("jobs", { reason: "INFEASIBLE" }), `${next ? "At least " : ""}${many(jobs.length, "job")} cannot run on any worker`, ""]] : [];
 }
 
 function figures(status, workers, gpus) {
@@ -106,18 +117,18 @@ function tank(gpu, worker) {
     h("span", { style: { height: `${(100 * used) / total}%` } }));
 }
 
-function reasons(waiting) {
-  const groups = Map.groupBy(waiting, (job) => job.reason);
+function reasons({ jobs: waiting, next }) {
+  const groups = Map.groupBy(waiting, (job) => (job.reason || !isActive(job.status) ? whyItWaits(job.reason) : "partly running"));
   const largestFirst = [...groups].sort(([, one], [, other]) => other.length - one.length);
   return [
     h("ul.lines", {}, largestFirst.map(([reason, jobs]) => {
       const oldest = jobs.at(-1);
       const tasks = jobs.reduce((sum, job) => sum + job.tasks.queued + job.tasks.pending, 0);
       return h("li", { key: reason },
-        h("p.split", {}, h("b", {}, capital(whyItWaits(reason))), `${many(jobs.length, "job")}, ${many(tasks, "task")}`),
+        h("p.split", {}, h("b", {}, capital(reason)), `${many(jobs.length, "job")}, ${many(tasks, "task")}`),
         h("p.under", {}, "Oldest: ", rowLink(place(`jobs/${oldest.job_id}`), oldest.name || `job ${oldest.job_id}`), ` by ${oldest.user}, `, ago(oldest.submitted_at)));
     })),
-    waiting.length >= LOOKED_AT && h("p.quiet", {}, `Based on the newest ${count(waiting.length)} waiting jobs.`),
+    next && h("p.quiet", {}, `Based on the newest ${count(waiting.length)} waiting jobs.`),
   ];
 }
 

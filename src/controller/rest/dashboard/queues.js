@@ -22,7 +22,8 @@ export const title = () => "Queues";
 
 export async function read(_, signal) {
   const [queues, rules, usage] = await Promise.all([get("v1/queues", signal), get("v1/policy", signal), lately(signal)]);
-  return { queues, rules, usage };
+  const workers = Object.keys(rules.reservations ?? {}).length ? await get("v1/workers", signal) : [];
+  return { queues, rules, usage, names: new Map(workers.map((worker) => [worker.worker_id, worker.name])) };
 }
 
 const USAGE_EVERY = 60_000;
@@ -34,7 +35,7 @@ async function lately(signal) {
   return known.usage;
 }
 
-export function draw({ queues, rules: { policy, users = {}, reservations = {} }, usage }) {
+export function draw({ queues, rules: { policy, users = {}, reservations = {} }, usage, names }) {
   return [
     h("div.head", {}, h("h1", {}, "Queues")),
     table("Queues", COLUMNS, queues.map(row)),
@@ -46,7 +47,7 @@ export function draw({ queues, rules: { policy, users = {}, reservations = {} },
     Object.keys(users).length > 0 && section("User limits",
       table("Users", [["User"], ["Max GPUs", "number"], ["Weight", "number"]], Object.entries(users).map(([user, { max_gpus: most, weight }]) =>
         h("tr", { key: user }, h("td.name", {}, rowLink(place("jobs", { user }), user)), h("td.number", {}, most ?? "unlimited"), h("td.number", {}, count(weight)))))),
-    Object.keys(reservations).length > 0 && section("Reservations", h("ul.lines", {}, Object.entries(reservations).map(booking))),
+    Object.keys(reservations).length > 0 && section("Reservations", h("ul.lines", {}, Object.entries(reservations).map((it) => booking(it, names)))),
   ];
 }
 
@@ -83,6 +84,7 @@ function facts({ placement, ageing_interval: interval, preemptions }) {
   ];
 }
 
-function booking([name, { workers, users, starts_at: from, ends_at: until }]) {
-  return h("li", { key: name }, h("b", {}, name), `: ${workers.join(", ")} for ${users.join(", ")}, from `, clockAndAge(from), " until ", clockAndAge(until));
+function booking([name, { workers, users, starts_at: from, ends_at: until }], names) {
+  const named = workers.map((id) => names.get(`w${id}`) ?? `the removed worker w${id}`);
+  return h("li", { key: name }, h("b", {}, name), `: ${named.join(", ")} for ${users.join(", ")}, from `, clockAndAge(from), " until ", clockAndAge(until));
 }

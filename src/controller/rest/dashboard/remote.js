@@ -1,9 +1,10 @@
 // The job page's sections for a job's artifacts and its service, and the views of all services and datasets.
 
-import { Refusal, ask, get, post } from "./api.js";
-import { say } from "./dialog.js";
+import { MAX_DOWNLOAD_BYTES, downloadLink, followOnce } from "./actions.js";
+import { Refusal, get, isPermanent, post } from "./api.js";
 import { h } from "./dom.js";
-import { ago, bytes, capital, clockAndAge, many } from "./format.js";
+import { ago, capital, clockAndAge, many } from "./format.js";
+import { fileLimit, fileTable, listAllButton } from "./output_files.js";
 import { badge, empty, factList, isOver, place, queryField, section, table } from "./parts.js";
 
 /** @typedef {{ job_id: string, status: string, is_array: boolean, nodes: number, spec: { artifacts?: string[], checkpoint?: { sync?: boolean }, service?: { name: string } } }} Job */
@@ -13,12 +14,6 @@ import { badge, empty, factList, isOver, place, queryField, section, table } fro
 /** @typedef {{ name: string, user: string, ready: number, running: number, problem: string | null, urls: string[], jobs: string[], shared: boolean, asleep?: boolean, models?: string[] }} Service */
 /** @typedef {{ owner: string, name: string, version: number, source: string, shared: boolean, created_at: string }} Dataset */
 /** @typedef {{ query: Record<string, string> }} Visit */
-
-const MAX_ENTRIES = 100;
-/** A plain link cannot carry the access token, so the browser buffers each download. Larger ones are left to `drigs cp`. */
-const MAX_DOWNLOAD_BYTES = 2 ** 30;
-/** Time that the browser gets to start saving a buffered download before its memory is released. */
-const SAVE_TIMEOUT_MS = 60_000;
 
 export const services = {
   title: () => "Services",
@@ -47,11 +42,12 @@ export const datasets = {
  * Lists a task's artifacts. The page refreshes at every change in the cluster, so `previous` is reused until the task changes.
  * @param {Job} job
  * @param {Task | undefined} task
+ * @param {Visit["query"]} query
  * @param {Listing | null | undefined} previous
  * @param {AbortSignal} signal
  * @returns {Promise<Listing | null>}
  */
-export async function readArtifacts(job, task, previous, signal) {
+export async function readArtifacts(job, task, query, previous, signal) {
   if (!job.spec.artifacts || !task) return null;
   const target = job.is_array ? `${job.job_id}.${task.index}` : job.job_id;
   const key = `${target} ${task.attempt} ${task.status}`;
@@ -59,12 +55,11 @@ export async function readArtifacts(job, task, previous, signal) {
   if (!isOver(task.status)) return { key, target, files: [], note: "Artifacts are stored when the task ends." };
   try {
     /** @type {{ artifacts: Artifact[], next_offset: number | null }} */
-    const page = await get(`v1/jobs/${target}/artifacts?limit=${MAX_ENTRIES}`, signal);
+    const page = await get(`v1/jobs/${target}/artifacts?limit=${fileLimit(query)}`, signal);
     return { key, target, files: page.artifacts.filter(({ type }) => type === "file"), more: page.next_offset !== null };
   } catch (error) {
     if (!(error instanceof Refusal)) throw error;
-    const isTemporary = error.status === 429 || error.status >= 500;
-    return { key: isTemporary ? "" : key, target, files: [], note: capital(error.message) };
+    return { key: isPermanent(error) ? key : "", target, files: [], note: capital(error.message) };
   }
 }
 
@@ -103,32 +98,26 @@ export async function readService({ spec: { service }, status, job_id: id }, sig
 /**
  * @param {Job} job
  * @param {Listing} listing
+ * @param {Visit["query"]} query
  */
-export function artifactsSection(job, { target, files, more, note }) {
+export function artifactsSection(job, { target, files, more, note }, query) {
   if (!files.length && !more) return section("Artifacts", h("p.quiet", {}, note ?? "The task stored no files."));
-  const rows = files.map(({ path, size_bytes: size, attempt, node }) => {
-    const query = new URLSearchParams({ path, attempt: String(attempt), node: String(node) });
-    const name = path.slice(path.lastIndexOf("/") + 1);
-    const isTooLarge = size > MAX_DOWNLOAD_BYTES;
-    return h("tr", { key: `${node} ${path}` },
-      h("td.path", {},
-        isTooLarge ? path : downloadLink(path, `v1/jobs/${target}/artifacts/download?${query}`, name),
-        isTooLarge && h("span.under", {}, "Too large for the browser; use drigs cp."),
-        job.nodes > 1 && h("span.under", {}, `Node ${node}`)),
-      h("td.number", {}, bytes(size)));
-  });
+  const download = `v1/jobs/${target}/artifacts/download`;
+  const fits = !more && files.reduce((sum, file) => sum + file.size_bytes, 0) <= MAX_DOWNLOAD_BYTES;
   return section("Artifacts",
-    h("p.quiet", {}, more ? "Only the first files are listed. " : "", "Download all with ", h("code", {}, `drigs cp ${target}:. DIR`)),
-    table("Artifacts", [["File"], ["Size", "number"]], rows));
+    h("p.quiet", {}, fits ? [downloadLink("Download all", download, `job-${target}.tar`), ", or use "] : "Download all with ", h("code", {}, `drigs cp ${target}:. DIR`)),
+    fileTable("Artifacts", files,
+      ({ path, attempt, node }) => `${download}?${new URLSearchParams({ path, attempt: String(attempt), node: String(node) })}`,
+      ({ node }) => job.nodes > 1 && h("span.under", {}, `Node ${node}`)),
+    more && h("p.omitted", {}, "Only the first files are listed. ", !query.files && listAllButton("List all files")));
 }
 
 /** @param {Service} service */
 export function serviceSection({ name, user, ready, running, problem, urls, jobs, shared, asleep, models }, title = "Service") {
-  const signInAndOpen = async (/** @type {Event} */ event) => {
-    event.preventDefault();
+  const signInAndOpen = followOnce(urls[0], `Cannot open the service ${name}.`, async () => {
     const { url } = await post(`v1/services/${encodeURIComponent(user)}/${name}/session`);
     window.open(url, "_blank", "noopener");
-  };
+  });
   return section(title, factList([
     ["Name", urls.length > 0 ? h("a.service", { href: urls[0], rel: "noopener", onclick: signInAndOpen }, name) : name],
     ["Ready", [asleep ? badge("ASLEEP") : `${ready} of ${many(running, "running task")}`, problem && h("span.under", {}, capital(problem))]],
@@ -137,25 +126,4 @@ export function serviceSection({ name, user, ready, running, problem, urls, jobs
     ["Access", shared ? "Shared" : "Private"],
     ["Jobs", jobs.map((id) => [h("a", { href: place(`jobs/${id}`) }, id), " "])],
   ]));
-}
-
-/**
- * Returns a link that fetches `href` with the access token and saves the response as the file `name`.
- * @param {string} text
- * @param {string} href
- * @param {string} name
- */
-function downloadLink(text, href, name) {
-  const download = async (/** @type {Event} */ event) => {
-    event.preventDefault();
-    say(`Downloading ${name}`);
-    try {
-      const url = URL.createObjectURL(await (await ask(href)).blob());
-      h("a", { href: url, download: name }).click();
-      setTimeout(() => URL.revokeObjectURL(url), SAVE_TIMEOUT_MS);
-    } catch (error) {
-      say(error instanceof Refusal ? error.message : `The download of ${name} was interrupted. Try again, or use drigs cp.`);
-    }
-  };
-  return h("a", { href, download: name, onclick: download }, text);
 }

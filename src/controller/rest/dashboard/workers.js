@@ -1,5 +1,6 @@
 // The machines that run jobs.
 
+import { actionButton } from "./actions.js";
 import { get, post } from "./api.js";
 import { question, say } from "./dialog.js";
 import { h } from "./dom.js";
@@ -46,27 +47,22 @@ function action({ name, condition: state, running }, refresh) {
   const act = async (what, done) => {
     await post(`v1/workers/${encodeURIComponent(name)}/${what}`);
     say(done);
-    refresh();
+    await refresh();
   };
-  const drain = async () => {
-    const reason = await question({
-      title: `Drain ${name}?`,
-      text: "The worker gets no new tasks. Running tasks continue.",
-      field: { label: "Reason (visible to all users)" },
-      yes: "Drain",
-    });
-    if (reason !== null) await act(`drain?${new URLSearchParams({ reason })}`, `${name} is draining.`);
-  };
-  const forget = async () => {
-    const sure = await question({
+  const button = (text, send, confirm) => actionButton({ text, subject: name, send, confirm }, "button.small");
+  if (state === "DRAINING" || state === "DRAINED") return button("Resume", () => act("resume", `${name} accepts tasks again.`));
+  if (state === "UNREACHABLE") {
+    return button("Forget", () => act("forget", `${name} was removed.`), () => question({
       title: `Forget ${name}?`,
       text: `Its tasks are requeued immediately. Make sure that the machine is off: if it is only unreachable, they will run twice.${running ? ` The worker had ${many(running, "task")}.` : ""}`,
       yes: "Forget the worker",
       danger: true,
-    });
-    if (sure) await act("forget", `${name} was removed.`);
-  };
-  const button = (text, onclick) => h("button.small", { type: "button", key: text, onclick, "aria-label": `${text} ${name}` }, text);
-  if (state === "DRAINING" || state === "DRAINED") return button("Resume", () => act("resume", `${name} accepts tasks again.`));
-  return state === "UNREACHABLE" ? button("Forget", forget) : button("Drain", drain);
+    }));
+  }
+  return button("Drain", (reason) => act(`drain?${new URLSearchParams({ reason })}`, `${name} is draining.`), () => question({
+    title: `Drain ${name}?`,
+    text: "The worker gets no new tasks. Running tasks continue.",
+    field: { label: "Reason (visible to all users)" },
+    yes: "Drain",
+  }));
 }
