@@ -34,8 +34,6 @@ class Cluster:
         self.acts, self.problems = [], []
         # Fixed responses by path. They replace the generated ones.
         self.responses = {"/v1/services": [], "/v1/datasets": []}
-        # The `curves` and the `error` of tasks, by task ID.
-        self.curves = {}
         self.jobs = [self.job(number, jobs - number) for number in range(jobs, 0, -1)]
         self.by_id = {job["job_id"]: job for job in self.jobs}
         self.gpus = self.make_gpus()
@@ -221,20 +219,12 @@ class Handler(BaseHTTPRequestHandler):
             node = {**summary, "attempt_id": f"{id}.{index}.1", "node": 0, "worker": "hopper-1", "started_at": job["started_at"], "ended_at": None, "series": {"step_ms": 64_000, "samples": samples}}
             return self.json({"attempts": [node], "total": summary, "more": 0})
         if part == "curves":
-            return self.curves([f"{id}.{it}" for it in query["tasks"][0].split(",")], query.get("key", [None])[0])
+            return self.json([])
         if part == "output-files":
             return self.json({"attempts": [], "more": 0})
         if part == "logs/page":
             return self.log_page(job, query)
         return self.json({**job, "held_by": "ada" if job["reason"] == "HELD" else None, "waits_for": [], "task_list": self.cluster.tasks(job)[:10]})
-
-    def curves(self, ids, key):
-        if len(ids) > 32:
-            return self.problem(400, "too many tasks")
-        tasks = [{"task_id": it, "curves": [], "error": None, **self.cluster.curves.get(it, {})} for it in ids]
-        for task in tasks:
-            task["curves"] = [it if key in (None, it["name"]) else {**it, "steps": [], "values": []} for it in task["curves"]]
-        return self.json(tasks)
 
     def do_POST(self):
         if not self.is_let_in():

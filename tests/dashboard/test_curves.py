@@ -1,64 +1,182 @@
-"""Comparing runs: the view of the curves, best values and chosen columns, against the fake controller."""
+"""Curves, ranks and groups in the dashboard of a real cluster."""
 
 import json
 import math
-import re
+import random
+import statistics
 import unittest
+from collections.abc import Callable, Iterable
+from typing import Any
 from urllib.parse import parse_qsl, urlencode
 
-import fake
 from drigs_testing import wait_for
-from job_case import JobCase
+from fake import HOSTILE
+from lab_case import LabCase
 
-TAGS = ["train/loss", "a, b: c&d=e#f?%41+", " é  损失 ", fake.HOSTILE, "$x^2$", "=SUM(A1)", "constructor", "two\nlines"]
+TAGS = ["train/loss", "a, b: c&d=e#f?%41+", "é  损失", HOSTILE, "constructor", "x" * 200]
+CHARTS = "[...document.querySelectorAll('line-plot canvas')].flatMap((it) => globalThis.Chart?.getChart(it) ?? [])"
+Rows = Iterable[dict[str, float]]
 
 
-def curve(values, name="loss", steps=None, axis="step"):
-    return {"name": name, "axis": axis, "steps": steps or list(range(len(values))), "values": values, "thinned": False}
+def rows(values: Iterable[float], axis: str = "step", start: int = 0) -> Rows:
+    return [{axis: step, "loss": value} for step, value in enumerate(values, start)]
 
 
-class Curves(JobCase):
-    def sweep(self, runs, query="", **fields):
-        """Opens a job with one task for each list of curves. A task's results are its last values."""
-        self.cluster.curves = {f"1.{index}": {"curves": curves} for index, curves in enumerate(runs)}
-        last = [{it["name"]: json.dumps(it["values"][-1]).replace("null", "NaN") for it in curves} for curves in runs]
-        self.open([{"parameters": {"seed": str(index)}, "results": results, **fields} for index, results in enumerate(last)], query)
+class Curves(LabCase):
+    def write(self, name: str, log: Rows) -> None:
+        (self.dir / "logs").mkdir(exist_ok=True)
+        (self.dir / "logs" / name).write_text("".join(json.dumps(row) + "\n" for row in log))
 
-    def query(self):
+    def train(self, *logs: Rows, flags: Iterable[str] = ()) -> str:
+        """Runs a job with one task for each log. Unless `flags` are given, it sweeps `seed`."""
+        for index, log in enumerate(logs):
+            self.write(str(index), log)
+        flags = flags or ["--sweep", "seed=" + ",".join(map(str, range(len(logs))))]
+        return self.finish("--files", "logs", "--cpus", "0.25", *flags, script='cat logs/$DRIGS_TASK_ID >"$DRIGS_RESULTS_FILE"')
+
+    def query(self) -> dict[str, str]:
         return dict(parse_qsl(self.page.run("location.hash").partition("?")[2]))
 
-    def lines(self, selector="path.line"):
-        """Returns the points of each line, in percent of the range of each axis."""
-        paths = self.page.run(f"[...document.querySelectorAll('.curves {selector}')].map((it) => it.getAttribute('d'))")
-        points = [re.findall(r"[ML]([^ ]+) ([^MLh]+)", it) for it in paths]
-        return [[(round((float(x) - 30) / 9.4), round((970 - float(y)) / 9.4)) for x, y in line] for line in points]
+    def points(self, kind: str = "line") -> list[list[list[float]]]:
+        """Returns the steps and values of each line of this kind, as the chart library has them."""
+        lines = f"{CHARTS}.flatMap((it) => it.data.datasets).filter((it) => it.kind === '{kind}')"
+        return self.page.run(f"{lines}.map((it) => it.data.map(({{ x, y }}) => [x, y]))")
 
-    def ticks(self, axis):
-        return self.texts(f".curves .{axis}")
+    def values(self, kind: str = "line") -> list[list[float]]:
+        return [[value for _, value in line] for line in self.points(kind)]
 
-    def until(self, read, expected):
+    def scale(self, name: str) -> list[float] | None:
+        return self.page.run(f"((it) => it && [it.min, it.max])({CHARTS}[0]?.scales.{name})")
+
+    def plots(self) -> list[str]:
+        return self.page.run("[...document.querySelectorAll('.curves [role=figure]')].map((it) => it.ariaLabel)")
+
+    def column(self, number: int) -> list[str]:
+        return self.texts(f".results td:nth-child({number})")
+
+    def until(self, read: Callable[[], Any], expected: object) -> None:
         wait_for(lambda: f"{expected}, but it is {read()}", lambda: read() == expected, interval=0.03)
 
-    def choose(self, name, value):
-        field = f"document.querySelector('.curves [name={name}]')"
-        self.page.run(f"{field}.focus(); {field}.value = {json.dumps(value)}; {field}.dispatchEvent(new Event('change'))")
+    def choose(self, name: str, value: str) -> None:
+        field = f"document.querySelector('main [name={name}]')"
+        self.page.wait(f"((it) => it && (it.focus(), it.value = {json.dumps(value)}, it.value === {json.dumps(value)}))({field})")
+        self.page.run(f"{field}.dispatchEvent(new Event('change'))")
 
-    def place(self, percent):
-        """Returns the position on the screen of a percentage of the range of steps."""
-        plot = "document.querySelector('.curves .scatter')"
-        box = self.page.run(f"{plot}.scrollIntoView({{block: 'nearest'}}); {plot}.getBoundingClientRect().toJSON()")
-        return {"x": box["x"] + box["width"] * (0.03 + 0.0094 * percent), "y": box["y"] + 100}
+    def place(self, step: float, value: float) -> dict[str, float]:
+        """Returns the position of a point of the first plot on the screen."""
+        return self.page.wait(f"""((chart) => {{
+            if (!chart?.scales.x) return null;
+            chart.canvas.scrollIntoView({{ block: 'nearest' }});
+            const {{ x, y }} = chart.canvas.getBoundingClientRect();
+            return {{ x: x + chart.scales.x.getPixelForValue({step}), y: y + chart.scales.y.getPixelForValue({value}) }};
+        }})({CHARTS}[0])""")
 
-    def mouse(self, kind, percent):
-        self.page.call("Input.dispatchMouseEvent", type=f"mouse{kind}", button="left", clickCount=1, **self.place(percent))
+    def mouse(self, kind: str, step: float, value: float) -> None:
+        self.page.call("Input.dispatchMouseEvent", type=f"mouse{kind}", button="left", clickCount=1, **self.place(step, value))
 
-    def test_a_hidden_run_leaves_the_scales_and_changes_no_other(self):
+    def test_a_thinned_curve_is_smoothed_to_the_mean_of_all_its_values(self) -> None:
+        dice = random.Random(1)
+        values = [round(dice.expovariate(2), 4) for _ in range(50_000)]
+        self.open(f"jobs/{self.train(rows(values))}")
+        self.page.sees("For all points, use drigs results --curves")
+        self.choose("smooth", "0.1")
+        [raw] = wait_for("the smoothed curve", lambda: self.values("raw"), interval=0.03)
+        self.assertGreater(statistics.mean(raw), 0.7)
+        self.assertEqual(max(raw), max(values))
+        for step, value in self.points()[0]:
+            self.assertAlmostEqual(value, statistics.mean(values[max(step - 2500, 0) : step + 2500]), delta=0.01)
+
+    def test_jobs_are_compared_by_name_whatever_their_axes(self) -> None:
+        first = self.train(rows([4, 3, 2]), rows([6, 5, 4]), flags=["--name", "wide net", "--sweep", "lr=1,2"])
+        second = self.train(rows([9, 8], "iter"), flags=["--name", "narrow"])
+        self.open("results")
+        self.choose("jobs", "wide net.1, narrow, missing")
+        self.until(self.values, [[6, 5, 4], [9, 8]])
+        self.assertEqual(self.plots(), ["loss against step", "loss against iter"])
+        self.assertEqual(self.texts(".tasks a"), [f"wide net ({first}.1) lr=2 4", f"narrow ({second}.0) lr=– 8"])
+        self.assertEqual(self.query(), {"jobs": f"{first}.1,{second},missing"})
+        self.page.sees("missing is left out: ")
+        self.page.sees("Curves without the axis step have a plot of their own")
+        self.assertNotIn("without this curve", self.texts("main")[0])
+        self.choose("jobs", f"{first}.1 {first} {first}.7")
+        self.until(lambda: self.texts(".results .row"), [f"Task {first}.1", f"Task {first}.0"])
+        self.page.sees(f"{first}.7 is left out: ")
+
+    def test_any_logged_step_can_be_the_axis(self) -> None:
+        job = self.train([{"step": 10 * epoch, "epoch": epoch, "loss": 5 - epoch} for epoch in (1, 2)], rows([7, 6]))
+        self.open(f"jobs/{job}?from=1")
+        self.choose("axis", "epoch")
+        self.until(self.points, [[[1, 4], [2, 3]], [[0, 7], [1, 6]]])
+        self.assertEqual((self.plots(), self.query()), (["loss against epoch", "loss against step"], {"curve": "loss", "axis": "epoch"}))
+
+    def test_groups_have_their_mean_and_spread(self) -> None:
+        logs = [[9, 1, 2], [9, 3, 4], [9, 5, 6], [4, 1, 0], [6, 1, math.nan], [8, 1, 0]]
+        job = self.train(*map(rows, logs), flags=["--name", "grid", "--sweep", "lr=0.1,0.2", "--sweep", "seed=1,2,3"])
+        self.open(f"jobs/{job}?columns=[\"results.loss\"]")
+        self.press("lr", ".groups")
+        self.until(self.values, [[9, 3, 4], [6, 1, 0]])
+        self.assertEqual((self.values("lower"), self.values("upper")), ([[9, 1, 2], [4, 1, 0]], [[9, 5, 6], [8, 1, 0]]))
+        self.assertEqual((self.column(2), self.column(3)), (["0.1", "0.2"], ["4 ± 2", "0 ± 02 of 3 tasks have a finite value"]))
+        self.assertEqual(self.texts(".tasks a"), ["lr=0.1 4", "lr=0.2 0"])
+        self.page.sees("At some steps, only some of the tasks have a finite value.")
+        self.mouse("Moved", 1, 3)
+        self.page.sees("lr=0.1: mean loss = 3 at step 1, standard deviation 2, 3 of 3 tasks")
+        self.press("lowest")
+        self.until(lambda: self.column(3), ["0.3333 ± 0.5774", "3 ± 2"])
+        self.page.click("[aria-label='Plot lr=0.1']")
+        self.page.reload()
+        self.until(self.values, [[6, 1, 0]])
+        self.page.sees("The plots leave out 3 hidden tasks.")
+
+        self.open(f"results?jobs={job},{self.train(rows([1, 1]), flags=['--name', 'base'])}&group=job")
+        self.until(lambda: [it.split(" (")[0] for it in self.texts(".tasks a")], ["job=grid", "job=base"])
+        self.open(f"jobs/{job}?group=width")
+        self.page.sees("cannot group the tasks: no task has a parameter or result `width`")
+
+    def test_points_have_their_attempt_and_abandoned_ones_do_not_rank(self) -> None:
+        self.write("1", rows([9, 8, 1, 2], start=1))
+        self.write("2", rows([7, 6, 5], start=3))
+        script = 'cat logs/$DRIGS_ATTEMPT >>"$DRIGS_RESULTS_FILE"; test $DRIGS_ATTEMPT = 2'
+        job = self.finish("--files", "logs", "--retry", "1", "--resumable", script=script)
+        self.open(f"jobs/{job}?sort=min.loss")
+        self.until(self.values, [[9, 8, 7, 6, 5]])
+        self.assertEqual((self.points("abandoned"), self.column(3)), ([[[3, 1], [4, 2]]], ["5"]))
+        self.page.sees("A cross marks a point that a rollback abandoned")
+        for step, value, text in (2, 8, "1"), (4, 6, "2"), (3, 1, "1, abandoned by a rollback"):
+            self.mouse("Moved", step, value)
+            self.until(lambda: self.texts("line-plot p"), [f"Task 0: loss = {value} at step {step}, attempt {job}.0.{text}"])
+
+    def test_each_directory_of_a_tag_has_a_line(self) -> None:
+        script = "for fold in $(seq $folds); do mkdir -p runs/fold$fold; cp logs/$fold runs/fold$fold/log.json; done"
+        self.write("1", rows([4, 3]))
+        self.write("2", rows([2, 1]))
+        job = self.finish("--files", "logs", "--sweep", "folds=1,2", "--results", "runs/*/log.json", script=script)
+        self.open(f"jobs/{job}?curve=loss&sort=min.loss")
+        self.until(self.values, [[4, 3], [4, 3], [2, 1]])
+        self.page.sees("has `loss` in several directories; choose one of: fold1/")
+
+    def test_a_curve_beyond_the_limit_is_asked_for_by_name(self) -> None:
+        job = self.train({"step": step, f"norm/{layer}": layer + step} for step in (1, 2) for layer in range(2100))
+        self.open(f"jobs/{job}?curve=norm/0")
+        self.page.sees("some curves are left out")
+        layer = min(set(range(2100)) - {int(it.removeprefix("norm/")) for it in self.texts("[name=curve] option")})
+        self.choose("named", f"norm/{layer}")
+        self.until(self.values, [[layer + 1, layer + 2]])
+
+    def test_a_log_that_is_named_afterwards_appears(self) -> None:
+        self.write("0", rows([2, 1]))
+        job = self.finish("--files", "logs", script="cp logs/0 log.json")
+        self.open(f"jobs/{job}")
+        self.lab.drigs("update", job, "--results", "log.json", token=self.ann)
+        self.until(self.values, [[2, 1]])
+
+    def test_a_hidden_task_leaves_the_scales_and_changes_no_other(self) -> None:
         """wandb/wandb#6672: showing a run changed the others' values. tensorflow/tensorflow#8994: it reset the zoom."""
-        self.sweep([[curve([-1, 1, 9e9, 9e9])], [curve([4, 3, 2, 1])], [curve([4, 4, 3, 3])]], "to=2")
-        colours = "[...document.querySelectorAll('.curves path')].map((it) => getComputedStyle(it).stroke)"
-        before = self.page.run(colours)
-        self.page.click("[aria-label='Plot task 0']")
-        self.until(self.lines, [[(0, 100), (50, 50), (100, 0)], [(0, 100), (50, 100), (100, 50)]])
+        self.open(f"jobs/{self.train(rows([-1, 1, 9e9, 9e9]), rows([4, 3, 2, -50]), rows([4, 4, 3, 3]))}?to=2")
+        colours = f"{CHARTS}[0]?.data.datasets.map((it) => it.borderColor)"
+        before = self.page.wait(f"{colours}?.length && {colours}")
+        self.page.click("[aria-label='Plot Task 0']")
+        self.until(lambda: (self.scale("x"), self.scale("y")), ([0, 2], [2, 4]))
         self.assertEqual(self.page.run(colours), before[1:])
         self.assertEqual((len(self.texts(".point")), len(self.texts(".results .row"))), (2, 3))
         # The second click comes before the page is drawn again.
@@ -67,168 +185,114 @@ class Curves(JobCase):
         self.page.click("a.unhide")
         self.until(lambda: self.page.run(colours), before)
 
-    def test_the_address_keeps_the_view_through_reload_back_and_new_points(self):
+    def test_the_address_keeps_the_view_through_reload_back_and_new_points(self) -> None:
         """mlflow/mlflow#2393. New data reset the zoom: tensorflow/tensorboard#125, comet-ml/issue-tracking#200."""
-        runs = [[curve([step % 3 + run for step in range(20)]), curve([1, 2], "val", [0, 19])] for run in range(2)]
-        self.sweep(runs, status="RUNNING")
-        self.page.click("[aria-label='Plot task 1']")
-        for name, value in ("curve2", "val"), ("from", "4"), ("smooth", "5"):
+        self.write("0", [{"step": step, "loss": step % 3, "val": step % 2} for step in range(21)])
+        script = 'cat logs/0 >"$DRIGS_RESULTS_FILE"; sleep 600'
+        job = self.submit("--files", "logs", script=script)
+        self.open(f"jobs/{job}")
+        for name, value in ("curve2", "val"), ("from", "4"), ("smooth", "0.2"):
             self.choose(name, value)
-        self.until(lambda: len(self.lines("path.raw")), 2)
-        self.assertEqual(self.query(), {"curve": "loss", "hide": "1.1", "curve2": "val", "from": "4", "smooth": "5"})
-        drawn, menu = self.lines(), "document.querySelector('[name=smooth]')?.value"
+        self.until(lambda: len(self.points("raw")), 2)
+        self.assertEqual(self.query(), {"curve": "loss", "curve2": "val", "from": "4", "smooth": "0.2"})
+        drawn = self.points()
         self.page.run("history.back()")
-        self.page.wait(f"{menu} === '' && !document.querySelector('path.raw')")
+        self.until(lambda: self.points("raw"), [])
         self.page.run("history.forward()")
-        self.until(self.lines, drawn)
+        self.until(self.points, drawn)
         self.page.reload()
-        self.until(self.lines, drawn)
-        self.assertEqual(self.page.run(menu), "5")
+        self.until(self.points, drawn)
 
         # A range without an end follows the run (tensorflow/tensorboard#1946), and a drag outlasts a refresh.
-        self.mouse("Pressed", 0)
-        runs[0][0]["steps"].append(104)
-        runs[0][0]["values"].append(0.4711)
-        self.tasks[0]["status"] = "COMPLETED"
-        self.cluster.change()
-        self.page.sees("0.4711")
-        self.assertEqual((self.ticks("x"), len(self.lines()), len(self.lines("path.raw"))), (["20", "40", "60", "80", "100"], 2, 2))
-        self.mouse("Released", 50)
+        self.mouse("Pressed", 4, 1)
+        self.lab.drigs("exec", job, "--", "sh", "-c", """echo '{"step": 104, "loss": 1}' >>"$DRIGS_RESULTS_FILE\"""", token=self.ann)
+        self.until(lambda: self.scale("x"), [4, 104])
+        self.mouse("Released", 54, 1)
         self.until(lambda: (self.query()["from"], self.query().get("to")), ("4", "54"))
 
-    def test_a_drag_zooms_and_the_values_follow(self):
+    def test_a_drag_zooms_and_the_values_follow(self) -> None:
         """airspeed-velocity/asv#396. A reset kept the old range: mlflow/mlflow#25314."""
-        self.sweep([[curve([-1000, *range(1, 101)])]])
-        whole = self.ticks("y")
-        for kind, percent in ("Pressed", 30), ("Released", 30), ("Pressed", 60), ("Moved", 40):
-            self.mouse(kind, percent)
-        self.assertEqual(self.query(), {})
+        self.open(f"jobs/{self.train(rows([-1000, *range(1, 101)]))}?smooth=20&columns=[")
+        for kind, step in ("Pressed", 30), ("Released", 30), ("Pressed", 60), ("Moved", 40):
+            self.mouse(kind, step, -500)
         self.page.wait("document.querySelector('.selection').offsetWidth > 100")
-        self.mouse("Released", 10)
-        self.until(lambda: self.ticks("y"), ["10", "20", "30", "40", "50", "60"])
-        self.page.click("button.reset")
-        self.until(lambda: self.ticks("y"), whole)
-
-        self.page.size(390, 800)
-        self.page.call("Emulation.setTouchEmulationEnabled", enabled=True)
-        self.addCleanup(self.page.call, "Emulation.setTouchEmulationEnabled", enabled=False)
-        for kind, percents in ("Start", [50]), ("Move", [70]), ("Move", [102]), ("End", []):
-            self.page.call("Input.dispatchTouchEvent", type=f"touch{kind}", touchPoints=[self.place(it) for it in percents])
-        self.until(self.query, {"curve": "loss", "from": "50"})
-
-    def test_any_range_can_be_shown(self):
-        self.sweep([[curve([0, 10], steps=[0, 100])]], "from=20&to=70&smooth=-1&columns=[")
-        self.assertEqual((self.lines(), self.ticks("y")), ([[(0, 0), (100, 100)]], ["2", "3", "4", "5", "6", "7"]))
+        self.mouse("Released", 10, -500)
+        self.until(lambda: (self.scale("x"), self.scale("y")), ([10, 60], [10, 60]))
         self.choose("from", "90")
         self.page.sees("There is no finite value of loss against step in this view.")
         self.page.click("button.reset")
-        self.until(lambda: self.ticks("x")[-1:], ["100"])
+        self.until(lambda: self.scale("x"), [0, 100])
 
-    def test_smoothing_removes_only_noise(self):
-        unchanged = [
-            curve([9, 1]),  # tensorflow/tensorboard#1127
-            curve([1e-4] * 30),  # tensorflow/tensorboard#786
-            curve([30 - step for step in range(30)]),  # tensorflow/tensorboard#610, tensorflow/tensorboard#1439
-            curve([0, 1, 2, 9, 10], steps=[0, 1, 2, 9, 10]),  # tensorflow/tensorboard#1518
-            curve([1, 2, None, 4, 5]),
-            curve([1e308, -1e308]),
-        ]
-        self.sweep([[{**it, "name": str(at)} for at, it in enumerate(unchanged)]], "smooth=20")
-        for at in range(len(unchanged)):
-            self.choose("curve", str(at))
-            self.page.wait(f"document.querySelector('.scatter').ariaLabel === '{at} against step'")
-            self.assertEqual(self.lines(), self.lines("path.raw"), unchanged[at])
-        # The last point has no extra weight (tensorflow/tensorflow#6439).
-        self.sweep([[curve([step % 2 for step in range(100)])]], "smooth=50")
-        self.assertLessEqual(max(abs(y - 50) for _, y in self.lines()[0]), 10)
-        # A fit must not go below zero on a logarithmic scale.
-        self.sweep([[curve([math.exp(-step) for step in range(30)])]], "smooth=20")
-        self.assertEqual([y for _, y in self.lines()[0] if not 0 <= y <= 100], [])
+        self.page.call("Emulation.setTouchEmulationEnabled", enabled=True)
+        self.addCleanup(self.page.call, "Emulation.setTouchEmulationEnabled", enabled=False)
+        for kind, steps in ("Start", [50]), ("Move", [70]), ("Move", [102]), ("End", []):
+            self.page.call("Input.dispatchTouchEvent", type=f"touch{kind}", touchPoints=[self.place(it, -500) for it in steps])
+        self.until(lambda: (self.query().get("from"), self.query().get("to")), ("50", None))
 
-    def test_steps_may_repeat_and_one_point_is_a_dot(self):
-        runs = [[curve([0, 4, 2], steps=[0, 0, 2])], [curve([1], steps=[1])], [curve([1, 3], steps=[2, 2])]]
-        self.sweep(runs)
-        self.assertEqual(self.lines(), [[(0, 0), (0, 100), (100, 50)], [(50, 25)], [(100, 25), (100, 75)]])
-        self.assertEqual(self.lines("path.dots"), [[(50, 25)]])
-        self.sweep(runs, "smooth=1")
-        self.assertEqual(self.lines("path.dots"), [[(50, 25)], [(100, 50)]])
+    def test_every_finite_value_is_in_sight(self) -> None:
+        """jumaffre/cimetrics#96: a NaN broke the axis."""
+        cases = {"gap": [4, math.nan, 2, 0], "flat": [1e-4] * 2, "decades": [10, 1e-7], "huge": [1e300, -1e300], "one": [3]}
+        job = self.train([{"step": step, name: value} for name, values in cases.items() for step, value in enumerate(values)])
+        for name, values in cases.items():
+            self.open(f"jobs/{job}?curve={name}")
+            self.until(self.values, [[None if math.isnan(it) else it for it in values]])
+            hidden = f"""((chart) => chart.getDatasetMeta(0).data.filter((it, at, all) => !it.skip && !(chart.isPointInArea(it)
+                && (it.options.radius > 0 || all[at - 1]?.skip === false || all[at + 1]?.skip === false))).length)({CHARTS}[0])"""
+            self.assertEqual(self.page.run(hidden), 0, name)
 
-    def test_two_curves_share_a_plot_only_if_one_scale_suits_both(self):
+    def test_two_curves_share_a_plot_only_if_one_scale_suits_both(self) -> None:
         """wandb/wandb#3241: a run with another axis displaced the others."""
-        others = [curve([3, 2], "val", [0, 2]), curve([70, 90], "top1", [0, 2]), curve([2, 1], "test", axis="epoch")]
-        self.sweep([[curve([4, 2, 0]), *others]], "curve=loss&curve2=val")
-        self.assertEqual((self.lines("path[data-dashed]"), self.texts(".tasks b")), ([[(0, 75), (100, 50)]], ["0, 2"]))
-
-        def labels():
-            return self.page.run("[...document.querySelectorAll('.curves .scatter')].map((it) => it.ariaLabel)")
-
-        self.assertEqual(labels(), ["loss and val against step"])
+        log = [{"step": step, "loss": 4 - step, "val": 3, "top1": 70} for step in range(3)]
+        self.open(f"jobs/{self.train([*log, {'epoch': 1, 'test': 2}, {'epoch': 2, 'test': 1}])}?curve=loss&curve2=val&from=1")
+        self.assertEqual((self.plots(), self.texts(".tasks b")), (["loss and val against step"], ["loss 2, val 3"]))
         self.choose("curve2", "top1")
-        self.until(labels, ["loss against step", "top1 against step"])
-        self.choose("from", "2")
+        self.until(self.plots, ["loss against step", "top1 against step"])
         self.choose("curve2", "test")
-        self.until(labels, ["loss against step", "test against epoch"])
-        self.assertEqual([len(it) for it in self.lines()], [1, 2])
+        self.until(self.plots, ["loss against step", "test against epoch"])
         self.choose("curve", "test")
-        self.until(labels, ["test against epoch"])
+        self.until(self.plots, ["test against epoch"])
         self.assertNotIn("from", self.query())
 
-    def test_any_tag_stays_text_in_the_page_and_its_address(self):
+    def test_any_tag_stays_text_in_the_page_and_its_address(self) -> None:
         """mlflow/mlflow#1830, mlflow/mlflow#1968: a slash broke the address."""
         self.page.size(390, 800)
-        tags = [*TAGS, "x" * 200]
-        self.sweep([[curve([at + run, at + 2], tag) for at, tag in enumerate(tags)] for run in range(2)])
-        for first, second in zip(tags, tags[1:], strict=False):
+        self.addCleanup(self.page.size, 1500, 1100)
+        job = self.train(*[[{"step": step, **dict.fromkeys(TAGS, step)} for step in (1, 2)]] * 2)
+        self.open(f"jobs/{job}")
+        for first, second in zip(TAGS, TAGS[1:], strict=False):
             self.choose("curve", first)
             self.until(lambda: self.texts(".best p")[0], f"Sort by the lowest or highest value of {first}")
             self.choose("curve2", second)
             self.until(lambda: self.texts(".curves .title span"), [first, second])
-            self.page.click(".best a")
+            self.press("lowest")
             self.until(lambda: self.texts(".results th")[2], f"min({first})")
             self.assertEqual(self.query(), {"curve": first, "curve2": second, "sort": f"min.{first}"})
+            self.mouse("Moved", 1.1, 1.1)
+            self.page.sees(" = 1 at step 1")
             self.assertEqual(self.texts("main img"), [])
             self.assertLessEqual(self.page.run("document.documentElement.scrollWidth"), 390)
-        self.show("jobs/1?" + urlencode({"curve": fake.HOSTILE + "gone"}))
-        self.page.sees(f"No task here has the curve {fake.HOSTILE}gone.")
+        self.open(f"jobs/{job}?" + urlencode({"curve": HOSTILE + "gone"}))
+        self.page.sees(f"No task here has the curve {HOSTILE}gone.")
 
-    def test_the_table_sorts_all_its_pages_by_the_best_value(self):
+    def test_the_table_sorts_all_its_pages_by_the_best_value(self) -> None:
         """mlflow/mlflow#1422, aimhubio/aim#1971. NaN was ranked as zero: microsoft/nni#2775."""
-        self.sweep([[curve([None, None])], *([curve([100 + run, 40 - run, None])] for run in range(1, 40))])
-        self.page.click(".best a")
-        self.until(lambda: self.texts(".results td:nth-child(3)"), [str(it) for it in range(1, 26)])
-        self.page.click(".best a + a")
-        self.until(lambda: self.texts(".results td:nth-child(3)")[0], "139")
+        job = self.train(rows([math.nan] * 2), [{"loss": 50}], *(rows([100 + task, 28 - task, math.nan]) for task in range(2, 28)))
+        self.open(f"jobs/{job}")
+        self.press("lowest")
+        self.until(lambda: self.column(3), [str(it) for it in range(1, 26)])
+        self.page.sees(f"the last value counts for 1 task without a curve `loss`: {job}.1")
+        self.page.sees("The plot has the tasks on this page of the table.")
+        self.press("highest")
+        self.until(lambda: self.column(3)[0], "127")
         self.page.press("n")
-        self.until(lambda: self.texts(".results .row")[-2:], ["Task 1", "Task 0"])
+        self.until(lambda: self.texts(".results .row"), ["Task 2", "Task 1", "Task 0"])
 
-        self.cluster.curves.update({"1.1": {"curves": [], "error": "the read timed out"}, "1.2": {"curves": []}})
-        for task in self.tasks[1:3]:
-            task["results"] = {"loss": "0.5"}
-        self.show("jobs/1?sort=min.loss")
-        warnings = ["The rank may be wrong: the read timed out (task 1.1).", "Without this curve, the last value counts (task 1.2)."]
-        self.assertEqual(self.texts(".best .warning"), [f"Warning: {it}" for it in warnings])
-        self.assertEqual(self.texts(".results .row")[:2], ["Task 2", "Task 39"])
-        self.sweep([[curve([1, 2])]] * 201, "sort=min.loss")
-        self.page.sees("To sort more than 200 tasks by a curve's best value, use drigs results --sort-min")
-
-    def test_columns_are_chosen(self):
-        """mlflow/mlflow#8256: the address listed hundreds of columns."""
-        self.open([{"results": dict.fromkeys([*map(str, range(120)), *TAGS], "1")}])
-        for tag in TAGS[1], TAGS[3]:
-            self.page.run(f"[...document.querySelectorAll('.columns button')].find((it) => it.textContent === {json.dumps(tag)}).click()")
-        self.page.reload()
-        self.until(lambda: self.texts(".results th")[2:-3], [TAGS[3], TAGS[1]])
-        self.assertEqual(json.loads(self.query()["columns"]), [f"results.{TAGS[1]}", f"results.{TAGS[3]}"])
-        self.page.click(".columns button")
-        self.page.sees("the first 100 of 128 parameters and results")
-
-    def test_single_tasks_are_compared(self):
-        self.sweep([[curve([run, 2])] for run in range(3)])
-        self.show("results?jobs=1.2,1.0,1.7")
-        self.assertEqual((self.texts(".results .row"), len(self.lines())), (["Task 1.2", "Task 1.0"], 2))
-        self.assertEqual(self.texts(".choices .bad"), ["Task 1.7 is not available."])
-        self.show("results?jobs=1.1,1")
-        self.assertEqual(self.texts(".results .row"), ["Task 1.1", "Task 1.0", "Task 1.2"])
+    def test_failed_reads_are_reported(self) -> None:
+        job = self.train(rows([2, 1]))
+        for pattern, text in ("*/curves?*", "cannot read the curves"), ("*/chart.umd.js", "The chart library could not be loaded."):
+            self.block(pattern)
+            self.open(f"jobs/{job}")
+            self.page.sees(text)
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@
 Set DRIGS_SCREENSHOTS to a directory to save a picture of the section in each theme.
 """
 
+import json
 import math
 import os
 import unittest
@@ -126,7 +127,7 @@ class Results(JobCase):
         self.page.sees("refreshed")
         self.page.click("button.compare")
         self.page.sees(f"Job 2: {fake.HOSTILE}")
-        self.assertEqual(self.column(1), ["Task 1.0", "Task 1.1", "Task 2.0"])
+        self.assertEqual(self.column(1), ["Task 1.0refreshed", "Task 1.1refreshed", f"Task 2.0{fake.HOSTILE}"])
         self.sort(4, "ascending")
         self.assertEqual([self.column(it) for it in (3, 4, 5)], [["0.2", "–", "0.1"], ["1", "2", "3"], ["–", "9", "–"]])
         self.page.click(".row")
@@ -136,11 +137,11 @@ class Results(JobCase):
         self.open([{}])
         self.show("results")
         self.page.run("document.querySelector('[name=jobs]').focus()")
-        self.page.type("1, 77 1 ../status")
+        self.page.type("1, 77 1, nothing")
         self.page.press("Enter")
         self.page.sees("Task 1.0")
-        self.assertEqual(self.texts(".choices .bad"), ["Job 77 is not available.", "Job ../status is not available."])
-        self.assertEqual(self.column(1), ["Task 1.0"])
+        self.assertEqual([it.split(":")[0] for it in self.texts(".choices .bad")], ["77 is left out", "nothing is left out"])
+        self.assertEqual(self.texts(".results .row"), ["Task 1.0"])
 
     def test_the_axis_fits_the_parameter(self) -> None:
         cases = [
@@ -172,30 +173,17 @@ class Results(JobCase):
         self.open([{"results": {"a": "1", "epoch": str(at), "b": str(at), "test_loss": "3", "val_loss": str(at)}} for at in (1, 2)])
         self.assertEqual(self.page.run("document.querySelector('.scatter').ariaLabel"), "val_loss against Task")
 
-    def test_curves_are_overlaid_stay_text_and_follow_the_run(self) -> None:
-        """jumaffre/cimetrics#96: a NaN broke the axis."""
-
-        def answer(*values: float | None) -> None:
-            curve = {"axis": "step", "steps": list(range(len(values))), "values": values, "thinned": False}
-            curves = [{**curve, "name": "a", "values": [1] * len(values)}, {**curve, "name": fake.HOSTILE}]
-            self.cluster.responses["/v1/jobs/1/curves"] = [
-                {"task_id": "1.0", "curves": curves, "error": None},
-                {"task_id": "1.1", "curves": curves, "error": fake.HOSTILE},
-            ]
-
-        answer(4, None, 2, 0)
-        self.page.size(360, 900)
-        self.open([{"status": "RUNNING", "parameters": {"p": value}} for value in ("1", fake.HOSTILE)])
-        self.assertEqual(self.texts(".curves .tasks a"), ["Task 0 p=1 0", f"Task 1 p={fake.HOSTILE} 0"])
-        paths = self.page.run("[...document.querySelectorAll('.curves path')].map((it) => it.getAttribute('d'))")
-        self.assertEqual(paths, ["M30.0 30.0h0M656.7 500.0h0L970.0 970.0", "M30.0 30.0h0"] * 2)
-        self.page.sees(f"Task 1: {fake.HOSTILE}")
-        self.assertEqual(self.texts("main img"), [])
-        self.assertLessEqual(self.page.run("document.documentElement.scrollWidth"), 360)
-        answer(4, None, 2, 0, 0.4711)
-        self.page.sees("0.4711")
-        self.show("results?jobs=1&curve=a")
-        self.assertEqual(self.texts(".curves .tasks b"), ["1", "1"])
+    def test_columns_are_chosen(self) -> None:
+        """mlflow/mlflow#8256: the address listed hundreds of columns."""
+        names = [fake.HOSTILE, "a, b: c&d=e#f?%41+"]
+        self.open([{"results": dict.fromkeys([*map(str, range(120)), *names], "1")}])
+        for name in names:
+            self.page.run(f"[...document.querySelectorAll('.columns button')].find((it) => it.textContent === {json.dumps(name)}).click()")
+        self.page.reload()
+        self.page.sees("Columns: 2 of 122")
+        self.assertEqual(self.texts(".results th")[2:-3], names)
+        self.page.click(".columns button")
+        self.page.sees("the first 100 of 122 parameters and results")
 
     def test_private_results_are_called_private(self) -> None:
         self.open([{"results_error": "the results are private: job 1 belongs to ada"}] * 2)

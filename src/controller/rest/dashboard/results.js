@@ -1,29 +1,32 @@
 // The table and plot of tasks with their parameters and results, for one job or several.
 
-import { getOptional, getPage } from "./api.js";
-import { readByKey, readCurves } from "./curve_data.js";
-import { curvesFigure, hiddenTasks } from "./curves.js";
+import { get, getPage, isPermanent } from "./api.js";
+import { groupId, jobOf, meanReader, readCached, readCurves, taskReader } from "./curve_data.js";
+import { curvesFigure, hiddenRows } from "./curves.js";
 import { h } from "./dom.js";
 import { ago, capital, count, many, moment, now, shortDuration, words } from "./format.js";
 import { badge, changeQuery, empty, howItEnded, isOver, place, queryField, rowLink, section } from "./parts.js";
-import { MAX_TICKS, bestFirst, extent, isCounter, isFiniteNumber, numericScale, rounded } from "./scale.js";
+import { MAX_TICKS, bestFirst, isCounter, isFiniteNumber, numericScale, rounded } from "./scale.js";
 
-/** @typedef {{ job_id: string, name: string, status: string, is_array: boolean, submitted_at: string, completed_at: string | null, tasks: Record<string, number> }} Job */
+/** @typedef {{ job_id: string, name: string, status: string, is_array: boolean, submitted_at: string, completed_at: string | null, tasks: Record<string, number>, spec?: object }} Job */
 /** @typedef {{ reason: string, exit_code: number | string | null, signal: number | string | null, message: string | null }} Ending */
 /** @typedef {{ task_id: string, index: number, status: string, attempt: number, worker_names: string[], placed_at: string | null, started_at: string | null, ended_at: string | null, ended: Ending | null, parameters?: Record<string, string>, results?: Record<string, string>, results_error?: string | null }} Task */
-/** @typedef {Task & { label: string, href: string, isChosen?: boolean }} Row */
-/** @typedef {Column & { warnings: string[] }} Best The column of the lowest or highest values of a curve. */
-/** @typedef {import("./curve_data.js").Curves & { best?: Best }} Curves */
+/** @typedef {Task & { label: string, href: string, jobName?: string, isChosen?: boolean }} Row */
+/** @typedef {{ count: number, mean: number | null, std: number | null, min: number | null, max: number | null }} Statistics Of the finite values. */
+/** @typedef {{ parameters: Record<string, string | null>, tasks: string[], values: Record<string, Statistics>, best?: Statistics }} Group */
+/** @typedef {{ best?: Column, groups?: Group[], warnings: string[] }} Summary `best` has each task's lowest or highest value of a curve. */
+/** @typedef {import("./curve_data.js").Curves & Summary} Curves */
 /** @typedef {import("./scale.js").Scale} Scale */
 /** @typedef {{ items: Task[], next: string | null }} Page */
 /** @typedef {Record<string, string | undefined>} Query */
 /** @typedef {(change: Record<string, string | number | null>) => string} Link Returns the page's address with a changed query. */
 /**
+ * @template [T=any] A task or a group.
  * @typedef {object} Column
  * @property {string} id Identifies the column in the page's address.
  * @property {string} name
- * @property {(task: Task) => string | undefined} value
- * @property {(task: Row, text: string) => unknown} [draw] Returns the content of a cell, if that is not just its value.
+ * @property {(row: T) => string | undefined} value
+ * @property {(row: T, text: string) => unknown} [draw] Returns the content of a cell, if that is not just its value.
  */
 
 const MAX_TASKS = 1000;
@@ -31,19 +34,17 @@ const MAX_TASKS = 1000;
 const MAX_COLUMNS = 100;
 /** Maximum number of columns from which the user chooses. */
 const MAX_CHOICES = 500;
-/** Maximum number of tasks that are sorted by a curve, since that reads the curve of each. */
-const MAX_RANKED_TASKS = 200;
 const MAX_JOBS = 20;
 const MAX_UNCACHED_TASKS = 50;
 const PAGE_ROWS = 25;
-/** Bounds on the time between two reads of an unfinished job; the first applies while tasks run. A retry can change a task without changing the job's counts. */
+/** Bounds on the time between two reads of a job; the first applies while tasks run. A retry or an update can change a task without changing the job's counts. */
 const MIN_AGE_MS = 4000;
 const MAX_AGE_MS = 60_000;
 
-/** @type {Record<string, Column>} */
+/** @type {Record<string, Column<Row>>} */
 const { JOB, TASK, STATE, DURATION, WORKER, STARTED } = {
-  JOB: { id: "job", name: "Job", value: (task) => task.task_id.split(".")[0] },
-  TASK: { id: "task", name: "Task", value: (task) => String(task.index), draw: (task) => rowLink(task.href, `Task ${task.label}`) },
+  JOB: { id: "job", name: "Job", value: jobOf },
+  TASK: { id: "task", name: "Task", value: (task) => String(task.index), draw: (task) => [rowLink(task.href, `Task ${task.label}`), task.jobName && h("span.under", {}, task.jobName)] },
   STATE: { id: "state", name: "State", value: (task) => words(task.status), draw: ({ status, ended }) => [badge(status), ended && status === "FAILED" && h("span.under", {}, howItEnded(ended))] },
   DURATION: {
     id: "duration",
@@ -61,37 +62,56 @@ const { JOB, TASK, STATE, DURATION, WORKER, STARTED } = {
  */
 const cache = new Map();
 
-/** The view `#/results?jobs=1,2.0`. */
+/** @typedef {Page & { id: string, index?: string, job?: Job, error?: string }} Target A job or task that is compared, or why it is not. */
+
+/** The view `#/results?jobs=1,2.0,NAME`. */
 export const comparison = {
   title: () => "Compare results",
   /** @type {(visit: { query: Query }, signal: AbortSignal) => Promise<unknown>} */
   async read({ query }, signal) {
-    const jobs = await Promise.all(jobIds(query).slice(0, MAX_JOBS).map(async (id) => {
-      const [, number, index] = id.match(/^(\d+)(?:\.(\d+))?$/) ?? [];
-      const job = number && await getOptional(`v1/jobs/${number}`, signal);
-      if (index === undefined) return { id, job, ...(job ? await readTasks(job, {}, signal) : { items: [] }) };
-      const items = (job && await getOptional(`v1/jobs/${id}/tasks`, signal)) ?? [];
-      return { id, index, job: items.length > 0 && job, items };
-    }));
+    const asked = jobIds(query);
+    const jobs = await Promise.all(asked.slice(0, MAX_JOBS).map((text) => readTarget(text, signal)));
+    // A name means another job for another user, or on another day, so the address gets the ID.
+    if (jobs.some(({ id }, at) => id !== asked[at])) location.replace(place("results", { ...query, jobs: asked.map((text, at) => jobs[at]?.id ?? text).join() }));
     // A task can be named both by itself and by its job.
     const tasks = [...new Map(jobs.flatMap(({ items }) => items).map((task) => [task.task_id, task])).values()];
-    return { jobs, tasks, curves: await readShownCurves(tasks, query, signal) };
+    return { jobs, tasks, curves: await readShownCurves(tasks, query, signal, jobs.filter(({ job }) => job).map(({ id }) => id)) };
   },
-  /** @type {(data: { jobs: (Page & { id: string, index?: string, job?: Job })[], tasks: Task[], curves: Curves }, visit: { query: Query }) => unknown[]} */
+  /** @type {(data: { jobs: Target[], tasks: Task[], curves: Curves }, visit: { query: Query }) => unknown[]} */
   draw({ jobs, tasks, curves }, { query }) {
-    const rows = tasks.map((task) => ({ ...task, label: task.task_id, href: place(`jobs/${JOB.value(task)}`, { task: task.index }) }));
+    const names = new Map(jobs.map(({ job }) => [job?.job_id, job?.name]));
+    const rows = tasks.map((task) => ({ ...task, label: task.task_id, jobName: names.get(jobOf(task)), href: place(`jobs/${jobOf(task)}`, { task: task.index }) }));
     return [
-      h("div.head", {}, h("h1", {}, "Compare results"), queryField("results", query, "jobs", "Job or task IDs")),
-      h("div.choices.path", {}, jobs.map(({ id, index, job, next }) => {
-        const name = `${index === undefined ? "Job" : "Task"} ${id}`;
-        if (!job) return h("span.bad", {}, `${name} is not available.`);
-        return h("a", { href: place(`jobs/${job.job_id}`, { task: index }) }, `${name}: ${job.name}`, next && ` (first ${count(MAX_TASKS)} tasks)`);
+      h("div.head", {}, h("h1", {}, "Compare results"), queryField("results", query, "jobs", "Jobs, by ID or name")),
+      h("div.choices.path", {}, jobs.map(({ id, index, job, next, error }) => {
+        if (!job) return h("span.bad", {}, `${id} is left out: ${error}`);
+        return h("a", { href: place(`jobs/${job.job_id}`, { task: index }) }, `${index === undefined ? "Job" : "Task"} ${id}: ${job.name}`, next && ` (first ${count(MAX_TASKS)} tasks; its page has the others)`);
       })),
-      jobIds(query).length > MAX_JOBS && empty(`Only the first ${MAX_JOBS} IDs are compared.`),
-      rows.length > 0 ? results(rows, curves, [JOB, TASK], query, (change) => place("results", { ...query, ...change })) : empty("Enter job or task IDs, such as 12, 14.3, or select jobs in ", h("a", { href: place("jobs", { tab: "all" }) }, "the list"), "."),
+      jobIds(query).length > MAX_JOBS && empty(`Only the first ${MAX_JOBS} are compared. For more, use `, h("code", {}, "drigs results"), "."),
+      rows.length > 0 ? results(rows, curves, [JOB, TASK], query, (change) => place("results", { ...query, ...change }))
+        : empty("Enter IDs or the names of your jobs, such as 12, 14.3, baseline, or select jobs in ", h("a", { href: place("jobs", { tab: "all" }) }, "the list"), "."),
     ];
   },
 };
+
+/**
+ * Reads the job or task with this ID or name.
+ * @type {(text: string, signal: AbortSignal) => Promise<Target>}
+ */
+async function readTarget(text, signal) {
+  try {
+    /** @type {Job} */
+    const job = await get(`v1/jobs/${encodeURIComponent(text)}`, signal);
+    const index = text === job.name ? undefined : text.match(/[._](\d+)$/)?.[1];
+    if (index === undefined) return { id: job.job_id, job, ...await readTasks(job, {}, signal) };
+    const id = `${job.job_id}.${index}`;
+    const items = await get(`v1/jobs/${id}/tasks`, signal);
+    return { id, index, items, next: null, ...(items.length > 0 ? { job } : { error: "there is no such task" }) };
+  } catch (/** @type {any} */ error) {
+    if (!isPermanent(error)) throw error;
+    return { id: text, items: [], next: null, error: error.message };
+  }
+}
 
 /**
  * Returns up to `MAX_TASKS` tasks in the query's `state`, from its cursor `tasks` on.
@@ -99,10 +119,10 @@ export const comparison = {
  */
 export async function readTasks(job, { state: status, tasks: cursor }, signal) {
   const path = `v1/jobs/${job.job_id}/tasks?${new URLSearchParams({ limit: String(MAX_TASKS), ...(status && { status }), ...(cursor && { cursor }) })}`;
-  const version = JSON.stringify([job.tasks, job.submitted_at, job.completed_at]);
+  const version = JSON.stringify([job.tasks, job.submitted_at, job.completed_at, job.spec]);
   const cached = cache.get(path);
   const isSame = cached?.version === version;
-  if (cached && (isOver(job.status) ? isSame : performance.now() - cached.at < (isSame && !job.tasks.running ? MAX_AGE_MS : MIN_AGE_MS))) return cached.page;
+  if (cached && (isSame || !isOver(job.status)) && performance.now() - cached.at < (isSame && !job.tasks.running ? MAX_AGE_MS : MIN_AGE_MS)) return cached.page;
   const page = await getPage(path, signal);
   if (cache.size > MAX_JOBS) cache.clear();
   if (taskCount(job) > MAX_UNCACHED_TASKS) cache.set(path, { version, at: performance.now(), page });
@@ -110,12 +130,37 @@ export async function readTasks(job, { state: status, tasks: cursor }, signal) {
 }
 
 /**
- * Reads the curves of the tasks on the table's current page, and the best values by which the table is sorted.
- * @type {(tasks: Task[], query: Query, signal: AbortSignal) => Promise<Curves>}
+ * Reads the groups and best values that the query asks for, and the curves of the rows on the table's current page.
+ * @param {Task[]} tasks
+ * @param {Query} query
+ * @param {AbortSignal} signal
+ * @param {string[]} targets The IDs of the jobs or tasks that are ranked and grouped.
+ * @returns {Promise<Curves>}
  */
-export async function readShownCurves(tasks, query, signal) {
-  const best = await readBest(tasks, query, signal);
-  return { best, ...await readCurves(pageOf(tasks, query, best).rows.filter((task) => !isPrivate(task)), query, signal) };
+export async function readShownCurves(tasks, query, signal, targets = tasks.map(query.state || query.tasks ? (task) => task.task_id : jobOf)) {
+  const jobs = [...new Set(targets)].join();
+  const summary = await readSummary(jobs, tasks, query, signal);
+  const readable = (/** @type {Task[]} */ some) => some.filter((task) => !isPrivate(task) && task.attempt > 0).slice(0, PAGE_ROWS);
+  if (!summary.groups) return { ...summary, ...await readCurves(taskReader(readable(pageOf(tasks, taskKeys(tasks, summary.best), query).rows), query, signal), query) };
+  // The first task of each group comes first, since groups may differ in their curves.
+  const firsts = new Set(summary.groups.map((group) => group.tasks[0]));
+  const list = taskReader(readable([...tasks].sort((a, b) => Number(firsts.has(b.task_id)) - Number(firsts.has(a.task_id)))), query, signal);
+  return { ...summary, ...await readCurves(meanReader(jobs, tasks, list, query, signal), query) };
+}
+
+/**
+ * Asks the controller for the query's `group`, and for the values of its `sort` if that is `min.NAME` or `max.NAME`.
+ * @type {(jobs: string, tasks: Task[], query: Query, signal: AbortSignal) => Promise<Summary>}
+ */
+async function readSummary(jobs, tasks, { sort, group }, signal) {
+  const [id, mode, name] = sort?.match(/^(min|max)\.(.+)$/s) ?? [];
+  if (tasks.length === 0 || (!id && !group)) return { warnings: [] };
+  const { data, error } = await readCached("v1/results", { jobs, group_by: group, ...(id && { [mode]: name }) }, tasks, signal);
+  const warnings = [...data?.warnings ?? [], ...(error ? [`cannot ${[id && "rank", group && "group"].filter(Boolean).join(" and ")} the tasks: ${error}`] : [])];
+  if (!data) return { warnings };
+  /** @type {Map<string, string | undefined>} */
+  const texts = new Map(data.tasks.map((/** @type {{ task_id: string, best?: { value: number | null } }} */ task) => [task.task_id, task.best?.value?.toString()]));
+  return { warnings, groups: group ? data.groups : undefined, best: id ? { id, name: `${mode}(${name})`, value: (task) => texts.get(task.task_id) } : undefined };
 }
 
 /**
@@ -150,11 +195,13 @@ function results(tasks, curves, xs, query, link) {
   for (const column of values) {
     if (parameters.some(({ name }) => name === column.name)) column.name = column.id;
   }
-  const [chosen, hidden] = [chosenColumns(query), hiddenTasks(query)];
+  const [chosen, hidden] = [chosenColumns(query), hiddenRows(query)];
   const picked = named.filter(({ id }) => chosen.has(id));
   const shown = (picked.length > 0 ? picked : named).slice(0, MAX_COLUMNS);
-  const plotted = tasks.filter((task) => !hidden.has(task.task_id));
-  const page = pageOf(tasks, query, curves.best);
+  const { groups, best } = curves;
+  const [noun, table] = groups ? /** @type {const} */ (["group", groupTable(groups, tasks, shown, best, query)]) : /** @type {const} */ (["task", taskTable(tasks, shown, best, query)]);
+  const left = new Set(groups ? groups.filter((it) => hidden.has(groupId(it.parameters))).flatMap((it) => it.tasks) : hidden);
+  const plotted = tasks.filter((task) => !left.has(task.task_id));
   return h("div.results", { key: "results" },
     named.length > MAX_COLUMNS && (picked.length === 0 || picked.length > MAX_COLUMNS) && h("p.quiet", {}, `This section covers the first ${MAX_COLUMNS} of ${count(named.length)} parameters and results. For all of them, use `, h("code", {}, "drigs results -o json")),
     [...new Set(tasks.filter(isPrivate).map((task) => task.results_error))].map((notice) => h("p.quiet", {}, capital(notice))),
@@ -162,51 +209,98 @@ function results(tasks, curves, xs, query, link) {
       h("p.lead", {}, `${many(rejected.length, "results file")} not fully read`),
       [...new Set(rejected.map((task) => task.results_error))].map((error) =>
         h("p", {}, error, h("span.under", {}, `Task ${rejected.filter((task) => task.results_error === error).map((task) => task.label).join(", ")}`)))),
-    curvesFigure(page.rows, curves, query, tasks.length > PAGE_ROWS),
+    (tasks.length > 1 || query.group) && groupChooser([...(xs.includes(JOB) ? ["job"] : []), ...named.map(({ id }) => id.replace(/^\w+\./, ""))], query),
+    curvesFigure(table.entries, noun, curves, query, table.page.total > PAGE_ROWS),
     plotted.length < tasks.length && h("p.under", { key: "hidden" },
       `The plots leave out ${many(tasks.length - plotted.length, "hidden task")}. `, h("a.unhide", { href: link({ hide: null }) }, "Show all")),
     tasks.length > 1 && named.length > 0 && figure(plotted, [...parameters.slice(0, MAX_COLUMNS), ...xs], [...values.slice(0, MAX_COLUMNS), DURATION], query, link),
-    tasks.length > 1 && bestLinks(tasks, curves, query, link),
+    tasks.length > 1 && bestLinks(curves, query, link),
+    curves.warnings.map((text) => h("p.warning", {}, h("strong", {}, "Warning: "), text)),
     named.length > 1 && columnChooser(named, picked),
-    sortedTable(tasks, page, [TASK, STATE, curves.best ?? [], shown, DURATION, WORKER, STARTED].flat(), query, link));
+    sortedTable(table, query, link));
+}
+
+/** @typedef {{ columns: Column[], page: ReturnType<typeof pageOf<any>>, entries: import("./curves.js").Entry[] }} Table `entries` has the rows of the page. */
+
+/** @type {(tasks: Row[], shown: Column[], best: Column | undefined, query: Query) => Table} */
+function taskTable(tasks, shown, best, query) {
+  const page = pageOf(tasks, taskKeys(tasks, best), query);
+  const entries = page.rows.map(({ task_id: id, label, jobName, href, parameters }) => ({ id, href, parameters, title: jobName ? `${jobName} (${label})` : `Task ${label}` }));
+  return { page, entries, columns: [TASK, STATE, best ?? [], shown, DURATION, WORKER, STARTED].flat() };
 }
 
 /**
- * If the query sorts by `min.NAME` or `max.NAME`, returns that column. `src/cli/job/results/best.rs` has the same rules.
- * @type {(tasks: Task[], query: Query, signal: AbortSignal) => Promise<Best | undefined>}
+ * Returns the columns by which tasks can be sorted.
+ * @type {(tasks: Task[], best: Column | undefined) => Column[]}
  */
-async function readBest(tasks, query, signal) {
-  const [id, mode, name] = query.sort?.match(/^(min|max)\.(.+)$/s) ?? [];
-  if (!id || tasks.length > MAX_RANKED_TASKS) return undefined;
-  const found = await readByKey(tasks.filter((task) => !isPrivate(task)), name, signal);
-  const rows = tasks.map((task) => {
-    const { curves = [], error } = found.get(task.task_id) ?? {};
-    const points = curves.filter((it) => it.name === name).flatMap((it) => it.values);
-    const last = String(task.results?.[name]);
-    const isLast = points.length === 0 && !error && isFiniteNumber(last);
-    const value = extent(isLast ? [Number(last)] : points.filter((it) => it !== null))[mode === "min" ? 0 : 1];
-    const warning = error ? `The rank may be wrong: ${error}` : isLast && "Without this curve, the last value counts";
-    return { task: task.task_id, text: Number.isFinite(value) ? String(value) : undefined, warning };
-  });
-  const warnings = [...new Set(rows.flatMap((it) => it.warning || []))].map((text) => `${text} (task ${rows.filter((it) => it.warning === text).map((it) => it.task).join(", ")}).`);
-  const texts = new Map(rows.map(({ task, text }) => [task, text]));
-  return { id, name: `${mode}(${name})`, value: (task) => texts.get(task.task_id), warnings };
+const taskKeys = (tasks, best) => [TASK, STATE, DURATION, WORKER, STARTED, best ?? [], columnsOf(tasks, "parameters"), columnsOf(tasks, "results")].flat();
+
+/**
+ * Returns the table of `groups`, with the mean and the spread of the results among `shown`.
+ * @type {(groups: Group[], tasks: Row[], shown: Column[], best: Column | undefined, query: Query) => Table}
+ */
+function groupTable(groups, tasks, shown, best, query) {
+  const names = groupNames(query);
+  const byId = new Map(tasks.map((task) => [task.task_id, task]));
+  /** @type {(group: Group, name: string) => string} */
+  const setting = ({ parameters, tasks: [first] }, name) => (name === "job" && byId.get(first)?.jobName ? `${byId.get(first)?.jobName} (${parameters[name]})` : parameters[name] ?? "–");
+  /** @type {(column: Column, of: (group: Group) => Statistics | undefined) => Column<Group>} */
+  const meanOf = ({ id, name }, of) => ({ id, name, value: (group) => of(group)?.mean?.toString(), draw: (group, text) => meanCell(text, of(group), group.tasks.length, query) });
+  /** @type {Column<Group>[]} */
+  const columns = [
+    { ...TASK, name: "Tasks", value: (group) => String(group.tasks.length), draw: (group, text) => [text, h("span.under.members", {}, group.tasks.map((id) => [h("a", { href: byId.get(id)?.href }, byId.get(id)?.label ?? id), " "]))] },
+    ...names.map((name) => /** @type {Column<Group>} */ ({ id: `parameters.${name}`, name, value: (group) => group.parameters[name] ?? undefined, draw: (group) => h("div.value", {}, setting(group, name)) })),
+    ...(best ? [meanOf(best, (group) => group.best)] : []),
+    ...shown.flatMap((column) => {
+      const name = column.id.match(/^results\.(.*)$/s)?.[1];
+      return name === undefined || names.includes(name) ? [] : meanOf(column, ({ values }) => (Object.hasOwn(values, name) ? values[name] : undefined));
+    }),
+  ];
+  const page = pageOf(groups, columns, query);
+  return { page, columns, entries: page.rows.map((group) => ({ id: groupId(group.parameters), title: names.map((name) => `${name}=${setting(group, name)}`).join(" ") })) };
 }
+
+/**
+ * Draws a mean with its standard deviation, and says if it covers fewer than all `tasks`.
+ * @type {(mean: string, statistics: Statistics | undefined, tasks: number, query: Query) => unknown[]}
+ */
+function meanCell(mean, statistics, tasks, query) {
+  const { count: finite = 0, mean: exact, std = null, min, max } = statistics ?? {};
+  const spread = std === null ? "" : ` ± ${query.exact ? std : rounded([String(std)])[0]}`;
+  return [
+    h("div.value", { title: `Mean ${exact}, standard deviation ${std ?? "–"}, from ${min} to ${max}` }, mean, spread),
+    finite < tasks && h("span.under", {}, `${count(finite)} of ${count(tasks)} tasks have a finite value`),
+  ];
+}
+
+const groupNames = (/** @type {Query} */ query) => [...new Set(query.group?.match(/[^,]+/g))];
+
+/** @type {(names: string[], query: Query) => Element | false} */
+function groupChooser(names, query) {
+  const chosen = groupNames(query);
+  // A comma separates the names in the request.
+  const choices = [...new Set([...names.filter((name) => /^[^,]+$/.test(name)).slice(0, MAX_CHOICES), ...chosen])];
+  /** @type {(change: (names: string[]) => string[]) => () => void} */
+  const set = (change) => () => changeQuery((now) => ({ group: change(groupNames(now)).join(), row: null, hide: null }));
+  return choices.length > 0 && h("details.groups", { key: "groups" },
+    h("summary", {}, `Group by: ${chosen.join(", ") || "nothing"}`, chosen.length > 0 && h("span.quiet", {}, ". Values are means ± standard deviations.")),
+    h("div.periods", {},
+      toggleButton("", "Nothing", chosen.length === 0, set(() => [])),
+      choices.map((name) => toggleButton(name, name, chosen.includes(name), set((now) => (now.includes(name) ? now.filter((it) => it !== name) : [...now, name]))))));
+}
+
+/** @type {(key: string, text: string, isPressed: boolean, onclick: () => void) => Element} */
+const toggleButton = (key, text, isPressed, onclick) => h("button.small", { key, type: "button", "aria-pressed": String(isPressed), onclick }, text);
 
 /**
  * Draws the links that sort the table by the best values of the plotted curves.
- * @type {(tasks: Task[], curves: Curves, query: Query, link: Link) => Element | false}
+ * @type {(curves: Curves, query: Query, link: Link) => Element | false}
  */
-function bestLinks(tasks, { metrics, best }, query, link) {
-  if (metrics.length === 0 && !best) return false;
-  if (tasks.length > MAX_RANKED_TASKS) {
-    return h("p.under", { key: "best" }, `To sort more than ${MAX_RANKED_TASKS} tasks by a curve's best value, use `, h("code", {}, "drigs results --sort-min"), " or ", h("code", {}, "--sort-max"), ".");
-  }
+function bestLinks({ metrics }, query, link) {
   /** @type {(sort: string, order: string | null, text: string) => Element} */
-  const choice = (sort, order, text) => h("a", { href: link({ curve: metrics[0].name, sort, order, row: null }), "aria-current": query.sort === sort && "true" }, text);
-  return h("div.best", { key: "best" },
-    metrics.map(({ name }) => h("p", {}, "Sort by the ", choice(`min.${name}`, null, "lowest"), " or ", choice(`max.${name}`, "desc", "highest"), ` value of ${name}`)),
-    best?.warnings.map((text) => h("p.warning", {}, h("strong", {}, "Warning: "), text)));
+  const choice = (sort, order, text) => h("a", { href: link({ curve: metrics[0].key, sort, order, row: null }), "aria-current": query.sort === sort && "true" }, text);
+  return metrics.length > 0 && h("div.best", { key: "best" },
+    metrics.map(({ key }) => h("p", {}, "Sort by the ", choice(`min.${key}`, null, "lowest"), " or ", choice(`max.${key}`, "desc", "highest"), ` value of ${key}`)));
 }
 
 /**
@@ -230,20 +324,19 @@ function columnChooser(named, picked) {
     if (!ids.delete(id)) ids.add(id);
     return { columns: ids.size > 0 ? JSON.stringify([...ids]) : null };
   });
-  /** @type {(key: string, text: string, isPressed: boolean, onclick: () => void) => Element} */
-  const button = (key, text, isPressed, onclick) => h("button.small", { key, type: "button", "aria-pressed": String(isPressed), onclick }, text);
   return h("details.columns", { key: "columns" },
     h("summary", {}, `Columns: ${picked.length > 0 ? `${count(picked.length)} of ${count(named.length)}` : "all"}`),
     h("div.periods", {},
-      button("all", "All", picked.length === 0, () => changeQuery(() => ({ columns: null }))),
-      named.slice(0, MAX_CHOICES).map((column) => button(column.id, column.name, picked.includes(column), () => toggle(column.id))),
-      named.length > MAX_CHOICES && h("span.quiet", {}, `These are the first ${MAX_CHOICES}.`)));
+      toggleButton("all", "All", picked.length === 0, () => changeQuery(() => ({ columns: null }))),
+      named.slice(0, MAX_CHOICES).map((column) => toggleButton(column.id, column.name, picked.includes(column), () => toggle(column.id))),
+      named.length > MAX_CHOICES && h("span.quiet", {}, `These are the first ${MAX_CHOICES}. For the others, use `, h("code", {}, "drigs results --column"), ".")));
 }
 
 /** `PRIVATE` in `src/client/api/results.rs` defines the text. */
 const isPrivate = (/** @type {Task} */ task) => task.results_error?.startsWith("the results are private");
 
-const jobIds = (/** @type {Query} */ query) => [...new Set(query.jobs?.match(/[^\s,]+/g))];
+/** Commas separate the jobs. Spaces also do between IDs, but a name can contain them. */
+const jobIds = (/** @type {Query} */ query) => [...new Set(query.jobs?.split(",").flatMap((text) => (/^[\d\s._]*$/.test(text) ? text.match(/\S+/g) ?? [] : text.trim())))];
 
 /** @param {Job} job */
 function taskCount(job) {
@@ -262,29 +355,24 @@ function columnsOf(tasks, field) {
 }
 
 /**
- * Sorts the tasks, and returns the query's page of them.
- * @type {<T extends Task>(tasks: T[], query: Query, best: Best | undefined) => { key: Column, isReversed: boolean, start: number, end: number, rows: T[] }}
+ * Sorts the rows by the query's column among `keys`, and returns its page of them. The first key leaves them in their order.
+ * @type {<T>(all: T[], keys: Column[], query: Query) => { key: Column, isReversed: boolean, start: number, end: number, total: number, rows: T[] }}
  */
-function pageOf(tasks, query, best) {
-  const columns = [STATE, DURATION, WORKER, STARTED, ...(best ? [best] : []), ...columnsOf(tasks, "parameters"), ...columnsOf(tasks, "results")];
-  const key = columns.find(({ id }) => id === query.sort) ?? TASK;
+function pageOf(all, keys, query) {
+  const key = keys.find(({ id }) => id === query.sort) ?? keys[0];
   const isReversed = query.order === "desc";
-  const sorted = tasks.map((task, at) => ({ task, text: key === TASK ? String(at) : key.value(task) })).sort((a, b) => compare(a.text, b.text, isReversed));
+  const sorted = all.map((row, at) => ({ row, text: key === keys[0] ? String(at) : key.value(row) })).sort((a, b) => compare(a.text, b.text, isReversed));
   const asked = Math.floor(Number(query.row));
-  const start = asked > 0 && asked < tasks.length ? asked : 0;
-  const end = Math.min(start + PAGE_ROWS, tasks.length);
-  return { key, isReversed, start, end, rows: sorted.slice(start, end).map(({ task }) => task) };
+  const start = asked > 0 && asked < all.length ? asked : 0;
+  const end = Math.min(start + PAGE_ROWS, all.length);
+  return { key, isReversed, start, end, total: all.length, rows: sorted.slice(start, end).map(({ row }) => row) };
 }
 
 /**
- * Draws one page of the sorted tasks.
- * @param {Row[]} tasks
- * @param {ReturnType<typeof pageOf<Row>>} page
- * @param {Column[]} columns
- * @param {Query} query
- * @param {Link} link
+ * Draws one page of the sorted tasks or groups.
+ * @type {(table: Table, query: Query, link: Link) => Element[]}
  */
-function sortedTable(tasks, { key, isReversed, start, end, rows }, columns, query, link) {
+function sortedTable({ columns, entries, page: { key, isReversed, start, end, total, rows } }, query, link) {
   const texts = columns.map((column) => rows.map(column.value));
   // Parameters stay as they were typed.
   const short = texts.map((values, at) => (/^(results|min|max)\./.test(columns[at].id) ? rounded(values) : values));
@@ -294,15 +382,15 @@ function sortedTable(tasks, { key, isReversed, start, end, rows }, columns, quer
   return [
     h("div.scrolls", { key: "table" }, h("table", { "aria-label": "Results" },
       h("thead", {}, h("tr", {}, columns.map(header))),
-      h("tbody", {}, rows.map((task, row) => h("tr", { key: task.task_id, "aria-current": task.isChosen && "true" }, columns.map(({ draw }, at) => {
+      h("tbody", {}, rows.map((task, row) => h("tr", { key: entries[row].id, "aria-current": task.isChosen && "true" }, columns.map(({ draw }, at) => {
         const [exact, text] = [texts[at][row], (query.exact ? texts : short)[at][row]];
         return h("td", {}, text === undefined ? "–" : draw?.(task, text) ?? h("div.value", { title: text !== exact && exact }, text));
       })))))),
     h("nav.pages", { key: "pages", "aria-label": "Pages of results" },
       String(short) !== String(texts) && h("a.exact", { key: "exact", href: link({ exact: query.exact ? null : 1 }) }, query.exact ? "Round values" : "Show exact values"),
-      tasks.length > PAGE_ROWS && h("span", {}, `${count(start + 1)} to ${count(end)} of ${count(tasks.length)}`),
+      total > PAGE_ROWS && h("span", {}, `${count(start + 1)} to ${count(end)} of ${count(total)}`),
       start > 0 && h("a", { key: "previous", "data-key": "p", href: link({ row: start > PAGE_ROWS ? start - PAGE_ROWS : null }) }, "Previous"),
-      end < tasks.length && h("a", { key: "next", "data-key": "n", href: link({ row: end }) }, "Next")),
+      end < total && h("a", { key: "next", "data-key": "n", href: link({ row: end }) }, "Next")),
   ];
 }
 
