@@ -21,7 +21,8 @@ from drigs.models import (
     WorkerInfo,
     WorkloadSpec,
 )
-from drigs.projects import Curve, Dataset, TaskCurves, TaskResult
+from drigs.projects import Dataset
+from drigs.results import Comparison, Curve, MeanCurve, TaskCurves, TaskResult
 from drigs.scheduler import (
     BestFitScheduler,
     BinPackScheduler,
@@ -48,6 +49,7 @@ __all__ = [
     "BinPackScheduler",
     "Client",
     "ClusterState",
+    "Comparison",
     "ComputeDevice",
     "Conflict",
     "Curve",
@@ -72,6 +74,7 @@ __all__ = [
     "JobQueue",
     "JobStatus",
     "LocalController",
+    "MeanCurve",
     "MemoryAwareScheduler",
     "NativeProcessBackend",
     "NotFound",

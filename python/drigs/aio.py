@@ -56,6 +56,8 @@ class AsyncClient:
     tasks = _each(Client.tasks)
     results = _later(Client.results)
     curves = _later(Client.curves)
+    compare = _later(Client.compare)
+    mean_curves = _later(Client.mean_curves)
     wait = _later(Client.wait)
     logs = _each(Client.logs)
     explain = _later(Client.explain)

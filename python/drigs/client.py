@@ -25,7 +25,8 @@ from drigs.errors import DrigsError, JobFailed, NotFound, Unavailable, Unreachab
 from drigs.login import SavedUrls, saved_login
 from drigs.models import ComputeDevice, Ended, Job, JobStatus, WorkerInfo, read
 from drigs.names import is_name, job_of, source_with_id, with_ids
-from drigs.projects import Dataset, TaskCurves, TaskResult, is_project, origin_of, with_project
+from drigs.projects import Dataset, is_project, origin_of, with_project
+from drigs.results import Comparison, MeanCurve, TaskCurves, TaskResult
 from drigs.selection import Selection
 from drigs.services import Service
 from drigs.spec import Work, command_words, job_file, with_settings, with_time_texts
@@ -120,6 +121,7 @@ class Client:
         build_once: bool = False,
         rebuild: bool = False,
         results: StrPath | None = None,
+        results_patterns: str | Iterable[str] | None = None,
     ) -> str:
         """Returns the job's id, once the cluster will not lose it any more.
 
@@ -132,6 +134,8 @@ class Client:
 
         `files`, `artifacts`, `results`, `inputs`, `secrets`, `service` and `port` work like the flags of `drigs submit`. `files` also takes
         the result of `upload`, and `service` also takes `{"name": "chat", "ready_path": "/health", "shared": True}`.
+
+        `results_patterns` are regular expressions whose named groups are the values that the job prints, or writes to `results`.
 
         `notify` lists the events to be notified of: "start", "end", "fail", "time-limit" or "all". `notify_to` names destinations
         or mail addresses, and defaults to all destinations that are open to you.
@@ -160,6 +164,7 @@ class Client:
             "files": files,
             "artifacts": artifacts,
             "results": results,
+            "results_patterns": results_patterns,
             "inputs": inputs,
             "secrets": secrets,
             "service": service,
@@ -398,11 +403,46 @@ class Client:
         _warn_of_first((it.task_id, it.results_error) for it in tasks)
         return tasks
 
-    def curves(self, job: str | Job, key: str | None = None) -> list[TaskCurves]:
-        """Returns each task's curves, which the lines of its `$DRIGS_RESULTS_FILE` form. With `key`, returns only those of that name."""
-        tasks = [read(TaskCurves, it) for it in self._pages(_path(self._id(job), "curves"), {"key": key}, silence=QUIET)]
+    def curves(self, job: str | Job, key: str | None = None, *, axis: str | None = None, smooth: float | None = None) -> list[TaskCurves]:
+        """Returns each task's curves. With `key`, returns only those with that name or tag.
+
+        `axis` chooses among a curve's `axes`; a curve that lacks it keeps its own. `smooth` adds a moving mean, whose window is that
+        share of the curve's points.
+        """
+        query = {"key": key, "axis": axis, "smooth": smooth}
+        tasks = [read(TaskCurves, it) for it in self._pages(_path(self._id(job), "curves"), query, silence=QUIET)]
         _warn_of_first((it.task_id, it.error) for it in tasks)
-        return [dataclasses.replace(task, curves=[it for it in task.curves if key in (None, it.name)]) for task in tasks]
+        # The cluster lists the curves that do not match, without their points.
+        return [dataclasses.replace(task, curves=[it for it in task.curves if key is None or it.steps or it.abandoned]) for task in tasks]
+
+    def compare(
+        self,
+        *jobs: str | Job,
+        min: str | None = None,
+        max: str | None = None,
+        group_by: str | Iterable[str] = (),
+        column: str | None = None,
+    ) -> Comparison:
+        """Returns the last values of jobs or tasks. With `min` or `max`, the best value of that curve comes first.
+
+        `group_by` names sweep parameters, results or `job`, and adds the mean and the spread of each group. `column` is a name that is
+        looked up in the curves if the last values lack it.
+        """
+        return read(Comparison, self._compared("/v1/results", jobs, group_by, {"min": min, "max": max, "column": column}))
+
+    def mean_curves(
+        self, *jobs: str | Job, key: str, group_by: str | Iterable[str] = (), axis: str | None = None, smooth: float | None = None
+    ) -> list[MeanCurve]:
+        """Returns the mean and the spread of the curve `key`, for each group and axis. See `compare` and `curves` for the arguments."""
+        answer = self._compared("/v1/curves", jobs, group_by, {"key": key, "axis": axis, "smooth": smooth})
+        return [read(MeanCurve, it) for it in answer["groups"]]
+
+    def _compared(self, path: str, jobs: Iterable[str | Job], group_by: str | Iterable[str], query: Query) -> Any:
+        query = {"jobs": ",".join(map(self._id, jobs)), "group_by": ",".join(_texts(group_by)) or None, **query}
+        answer = self._json("GET", path, query=query, silence=QUIET)
+        for warning in answer["warnings"]:
+            warnings.warn(warning, stacklevel=3)
+        return answer
 
     def wait(self, job: str | Job, timeout: float | None = None, *, check: bool = False) -> Job:
         """The job once it is over. With `check`, one that did not complete raises `JobFailed`.
@@ -515,14 +555,15 @@ class Client:
         """Stops what runs of it, and runs it again. With `status`, such as `"failed"`, requeues only the tasks in that state."""
         self._json("POST", _path(job, "requeue"), query={"status": status and str(status), **_owner_query(job)}, twice=False)
 
-    def update(self, job: str | Job, **settings: str | float | datetime | timedelta | Sequence[str]) -> None:
-        """Changes the settings of an unfinished job, like `drigs update`: `update(job, time_limit="8h")`.
+    def update(self, /, job: str | Job, **settings: StrPath | float | datetime | timedelta | Sequence[str]) -> None:
+        """Changes the settings of a job, like `drigs update`: `update(job, time_limit="8h")`.
 
         `time_limit`, `priority`, `max_running`, `exclude` and `resumable=True` also apply to a running job. `queue`, `depends_on`,
         `begin`, `cpus`, `memory`, `gpus`, `gpus_per_node`, `gpu_memory`, `gpu_sharing`, `min_compute_capability` and `nodes` can change
-        while it waits.
+        while it waits. `results` and `results_patterns` also apply to a finished job.
         """
-        body = with_ids(with_time_texts(settings), self._id)
+        results = {name: settings[name] for name in settings.keys() & {"results", "results_patterns"}}
+        body = with_ids(with_time_texts({**settings, **_as_job_keys(results)}), self._id)
         for warning in self._json("PATCH", _path(job), body=body, query=_owner_query(job)).get("warnings", ()):
             warnings.warn(f"job {job}: {warning}", stacklevel=2)
 
@@ -800,7 +841,7 @@ def _as_job_keys(settings: Mapping[str, Any]) -> dict[str, Any]:
         raise TypeError('`python` must be a string such as "3.10", because the number 3.10 is 3.1')
     if "with_packages" in converted:
         converted["with"] = converted.pop("with_packages")
-    for name in converted.keys() & {"inputs", "secrets", "notify", "notify_to", "datasets", "extras", "with"}:
+    for name in converted.keys() & {"inputs", "secrets", "notify", "notify_to", "datasets", "extras", "with", "results_patterns"}:
         converted[name] = _texts(converted[name])
     if "artifacts" in converted:
         paths = converted["artifacts"]

@@ -1,17 +1,16 @@
-"""Projects, datasets and results."""
+"""Projects and datasets."""
 
 from __future__ import annotations
 
 import os
 import warnings
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 from typing import Any
 
 from drigs import git
-from drigs.models import JobStatus
 from drigs.selection import Selection
 from drigs.upload import Files, Paths, path_list
 
@@ -34,42 +33,6 @@ class Dataset:
     source: str
     shared: bool
     created_at: datetime
-
-
-@dataclass(frozen=True)
-class TaskResult:
-    """A task's parameters and results. Those are text, exactly as they were written; `numbers` has the results as numbers."""
-
-    task_id: str
-    status: JobStatus
-    parameters: dict[str, str] = field(default_factory=dict)
-    results: dict[str, str] = field(default_factory=dict)
-    #: Why some or all values of the task's results file are missing.
-    results_error: str | None = None
-    #: The results that are finite numbers. A diverged task has none for its loss.
-    numbers: dict[str, int | float] = field(default_factory=dict)
-
-
-@dataclass(frozen=True)
-class Curve:
-    """The values of one name in the lines of a results file."""
-
-    name: str
-    #: The name whose values are the steps, or `line`.
-    axis: str
-    steps: list[float]
-    #: None stands for a value that is not finite.
-    values: list[float | None]
-    #: Whether points were dropped to keep the curve within its limit.
-    thinned: bool = False
-
-
-@dataclass(frozen=True)
-class TaskCurves:
-    task_id: str
-    curves: list[Curve]
-    #: Why curves or points are missing.
-    error: str | None = None
 
 
 def is_project(job: Mapping[str, Any]) -> bool:

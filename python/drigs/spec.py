@@ -37,7 +37,11 @@ TIME_KEYS = ("begin", "time_limit", "grace", "lost_after", "stall_after")
 ZONELESS = r"\d{4}-\d\d-\d\d([Tt ][\d:.]+)?|\d+:[\d:.]+"
 PROJECT_KEYS = ("min_cuda", "resolve_at", "setup", "datasets", "git_commit", "python", "extras", "with")
 #: Keys whose values are text, even where they look like numbers, booleans or dates.
-TEXT_KEYS = ("name", "queue", "entrypoint", "args", "env", "labels", "gpu", "depends_on", "exclude", "sweep", "results", *TIME_KEYS, *PROJECT_KEYS)
+TEXT_KEYS = (
+    *("name", "queue", "entrypoint", "args", "env", "labels", "gpu", "depends_on", "exclude", "sweep", "results", "results_patterns"),
+    *TIME_KEYS,
+    *PROJECT_KEYS,
+)
 
 
 class SpecParseError(ValueError):

@@ -20,7 +20,7 @@ from drigs.login import KnownCluster, SavedUrls
 from drigs.proxy import Proxy, is_direct
 from drigs.resolver import HEAD_START, LookupPending, connect, resolve
 
-Query = Mapping[str, str | int | bool | None]
+Query = Mapping[str, str | float | bool | None]
 T = TypeVar("T")
 
 #: Seconds. Whoever does not even take the call by then is left for the next controller …

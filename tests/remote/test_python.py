@@ -119,8 +119,8 @@ class Python(ClusterTest):
         job = self.finish(script, name="trial", working_dir="/", extra={"checkpoint": {"sync": True}})
         self.assertEqual([(it.id, it.project) for it in self.client.jobs(search="LAST.ckpt trial")], [(job.id, Path.cwd().name)])
         self.assertEqual(self.client.results("trial")[0].numbers, {"step": 91, "loss": 1e-05, "lr": 2})
-        expected = drigs.TaskCurves(f"{job}.0", [drigs.Curve("loss", "step", [1, 91], [1e-05, 1e-05])])
-        self.assertEqual(asyncio.run(client.curves("trial", "loss")), [expected])
+        (expected,) = asyncio.run(client.curves("trial", "loss"))
+        self.assertEqual([(it.name, it.axis, it.steps, it.values) for it in expected.curves], [("loss", "step", [1, 91], [1e-05, 1e-05])])
 
         owner, other = (drigs.Client(self.url, it, ca=self.cluster.ca) for it in (self.token, self.cluster.token("fred")))
         asyncio.run(client.grant(job, "fred"))
