@@ -102,14 +102,13 @@ class Browser:
         return answer["result"].get("value")
 
     def wait(self, script):
-        """Until the expression is true; what it came to."""
+        """Until the expression is true; what it came to. The page may load again meanwhile, as after signing in."""
         what = lambda: f"{script}\nThe page says:\n{self.run('document.body.innerText')[:3000]}"
 
         def value():
             try:
-                return self.run(script)
+                return self.run(f"document.readyState !== 'loading' && ({script})")
             except RuntimeError as error:
-                # Signing in or out loads the page again.
                 if not str(error).startswith("Runtime.evaluate"):
                     raise
                 return None

@@ -85,6 +85,7 @@ class LargeCluster(unittest.TestCase):
         self.page.wait("!!document.querySelector('dialog')")
         self.page.type(self.lab.secret)
         self.page.press("Enter")
+        self.page.wait("!!document.querySelector('main h1')")
 
     def show(self, view: str, text: str) -> None:
         self.page.run(f"location.hash = '#/{view}'")
