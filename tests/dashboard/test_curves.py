@@ -117,7 +117,7 @@ class Curves(LabCase):
         self.until(self.values, [[9, 3, 4], [6, 1, 0]])
         self.assertEqual((self.values("lower"), self.values("upper")), ([[9, 1, 2], [4, 1, 0]], [[9, 5, 6], [8, 1, 0]]))
         self.assertEqual((self.column(2), self.column(3)), (["0.1", "0.2"], ["4 ± 2", "0 ± 02 of 3 tasks have a finite value"]))
-        self.assertEqual(self.texts(".tasks a"), ["lr=0.1 4", "lr=0.2 0"])
+        self.assertEqual(self.texts(".tasks a"), ["lr=0.1 ", "lr=0.2 "])
         self.page.sees("At some steps, only some of the tasks have a finite value.")
         self.mouse("Moved", 1, 3)
         self.page.sees("lr=0.1: mean loss = 3 at step 1, standard deviation 2, 3 of 3 tasks")

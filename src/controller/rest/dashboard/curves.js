@@ -123,7 +123,7 @@ function controls(metrics, listed, query, axis, [from, to]) {
 }
 
 /**
- * Draws each entry's switch, title, parameters and last values.
+ * Draws each entry's switch, title and parameters, and a task's last values. The table has those of a group.
  * @type {(entries: (Entry & { hue: number, lines: Line[] })[], hidden: Set<string>, curve: string) => Element}
  */
 function legend(entries, hidden, curve) {
@@ -143,6 +143,6 @@ function legend(entries, hidden, curve) {
       h("button", { type: "button", role: "checkbox", "aria-checked": String(!hidden.has(id)), "aria-label": `Plot ${title}`, title: hidden.has(id) ? "Show" : "Hide", onclick: () => toggle(id) }),
       h("a", { href, onpointerenter: enter, onfocus: enter, onpointerleave: leave, onblur: leave, onclick: leave },
         `${title} `, h("span.quiet", {}, varied.map((key) => `${key}=${parameters?.[key] ?? "–"} `)),
-        h("b", {}, lines.map((line) => `${hasOneName ? "" : `${line.name} `}${last[all.indexOf(line)]}`).join(", "))));
+        h("b", {}, lines.filter((line) => !line.spread).map((line) => `${hasOneName ? "" : `${line.name} `}${last[all.indexOf(line)]}`).join(", "))));
   }));
 }

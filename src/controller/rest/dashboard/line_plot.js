@@ -77,6 +77,7 @@ class LinePlot extends HTMLElement {
 
   #options(/** @type {View} */ { lines, from, to, isLogarithmic }) {
     const { color, borderColor } = getComputedStyle(this);
+    const [first, last] = extent(lines.flatMap(({ steps, abandoned }) => [...steps, ...abandoned?.steps ?? []]));
     const scale = { grid: { color: borderColor }, border: { color: borderColor } };
     const ticks = { color, maxTicksLimit: 7, maxRotation: 0, includeBounds: false };
     return {
@@ -85,7 +86,7 @@ class LinePlot extends HTMLElement {
       interaction: { mode: "nearest", axis: "xy", intersect: false },
       plugins: { legend: { display: false }, tooltip: { enabled: false }, colors: { enabled: false } },
       scales: {
-        x: { ...scale, type: "linear", bounds: "data", min: from, max: to, ticks: { ...ticks, ...(hasWholeSteps(lines) && { precision: 0 }) } },
+        x: { ...scale, type: "linear", min: from ?? first, max: to ?? last, ticks: { ...ticks, ...(hasWholeSteps(lines) && { precision: 0 }) } },
         y: { ...scale, type: isLogarithmic ? "logarithmic" : "linear", ticks: { ...ticks, callback: (/** @type {number} */ it) => String(Number(it.toPrecision(12))) } },
       },
       /** @type {(event: unknown, nearest: { datasetIndex: number, index: number }[]) => void} */
