@@ -45,6 +45,7 @@ fn launch(job: u64) -> Launch {
     Launch {
         scratch: Default::default(),
         port_guard: None,
+        hides_gpus: false,
         dirs: None,
         setup: None,
         attempt: AttemptId { task: TaskId { job: JobId(job), index: 0 }, number: 1 },

@@ -128,3 +128,5 @@ class MeanCurve:
     std: list[float | None]
     #: How many tasks have a finite value at each step.
     count: list[int]
+    #: Whether each step stands for the range since the previous one.
+    thinned: bool = False

@@ -57,7 +57,8 @@
 ///   that a snapshot did not fit, and which of its inputs are output files. A resumable task returns to its last worker.
 /// - 35: jobs with the same encrypted variables store them once. A task that has consumed input is not retried. A dataset records
 ///   its contents.
-/// - 36: a job can run without the device filter. A GPU that waits for its driver causes no alert.
+/// - 36: a job can run without the device filter. A GPU that waits for its driver causes no alert. A job can have patterns for
+///   its results, and can name their source later.
 pub const FEATURE_LEVEL: u32 = 36;
 
 /// The lowest feature level at which a cluster serves: that of the previous release. A leader raises an older cluster to it first.
@@ -172,3 +173,5 @@ pub const SNAPSHOTS_LEVEL: u32 = 34;
 pub const SHELL_LEVEL: u32 = 35;
 /// First feature level with the rules for GPU drivers that [`FEATURE_LEVEL`] lists.
 pub const DRIVERS_LEVEL: u32 = 36;
+/// First feature level with patterns for results, and at which their source can change.
+pub const NAMED_RESULTS_LEVEL: u32 = 36;

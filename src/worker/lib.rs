@@ -26,6 +26,7 @@ pub fn run_if_asked() {
     standby::run_if_asked();
     shim::exec::run_sftp_if_asked();
     shim::apptainer::step::run_if_asked();
+    shim::results::reread::run_if_asked();
     system::gpu::nvml::run_if_asked();
     system::gpu::cuda::probe::run_if_asked();
     system::gpu::cuda::exercise::run_if_asked();

@@ -178,11 +178,12 @@ class Results(ClusterTest):
         self.addCleanup(self.drigs, "settings", "set", "--private-jobs", "true")
         task = get("/tasks")[1][0]
         self.assertEqual((task["numbers"], task["results"]["loss"]), ({"loss": 1e-05, "seed": 9007199254740993}, "1e-05"))
-        curve = {"name": "loss", "axis": "line", "steps": [1, 2], "values": [9, 1e-05], "thinned": False}
-        expected = [{"task_id": f"{job}.{index}", "curves": [curve], "error": None} for index in range(33)]
+        curve = {"name": "loss", "tag": "loss", "directory": "", "axis": "line", "axes": ["line"], "thinned": False}
+        curve |= {"steps": [1, 2], "values": [9, 1e-05], "origins": [0, 0]}
+        expected = [{"task_id": f"{job}.{it}", "attempts": [f"{job}.{it}.1"], "curves": [curve], "error": None} for it in range(33)]
         self.assertEqual(get("/curves")[1] + get("/curves?cursor=31")[1], expected)
         self.assertEqual(self.cluster.json("results", job, "--curves"), expected)
-        self.assertEqual(get("/curves?tasks=2&key=other")[1][0]["curves"], [{**curve, "steps": [], "values": []}])
+        self.assertEqual(get("/curves?tasks=2&key=other")[1][0]["curves"], [{**curve, "steps": [], "values": [], "origins": []}])
         self.assertEqual([get(it)[0] for it in (".33/curves", "/curves?tasks=a", ".1/curves?tasks=1")], [404, 400, 400])
 
         self.drigs("settings", "set", "--private-jobs", "true")

@@ -74,7 +74,8 @@ class SlowDrivers(test_cuda_health.DriverTest):
         driver.worker.shell(f"for it in environ cmdline smaps_rollup; do mount --bind {driver.dir}/blocked /proc/{pid}/$it; done")
         time.sleep(2)
         other = self.train(driver, 600, 0)
-        wait_for(driver.views, lambda: [(it["used_memory_bytes"], it["foreign_memory_bytes"]) for it in driver.views()] == [(20 << 30, 0)] * 2)
+        expected = [(20 << 30, 0)] * 2
+        wait_for(driver.views, lambda: [(it["used_memory_bytes"], it["foreign_memory_bytes"]) for it in driver.views()] == expected)
         for job in held, other:
             self.cluster.drigs("cancel", job)
             self.cluster.wait_for_state(job, "CANCELLED")
@@ -89,7 +90,8 @@ class SlowDrivers(test_cuda_health.DriverTest):
         self.cluster.drigs("run", *on(driver.worker), "-G", 1, "--no-device-filter", *decode)
         self.assertRegex(self.self_test(driver), "warning video .*needs the other GPUs")
         other = f"CUDA_VISIBLE_DEVICES=$((1 - CUDA_VISIBLE_DEVICES)) exec /usr/bin/python3 -c '{TRAIN}' 600 0"
-        self.assert_ends(self.cluster.submit(*on(driver.worker), "-G", 1, "--no-device-filter", "--", "sh", "-c", other), "FAILED", "VRAM_LIMIT")
+        job = self.cluster.submit(*on(driver.worker), "-G", 1, "--no-device-filter", "--", "sh", "-c", other)
+        self.assert_ends(job, "FAILED", "VRAM_LIMIT")
 
         for gpu in driver.gpus:
             gpu["processes"] = [{"pid": 77, "ghost": True, "memory": None}]

@@ -88,7 +88,8 @@ class Logs(LogTest):
         # The writer of a copy cannot be known.
         script = "sleep 0.3; mkdir -p copy; ln runs/3/* copy/1.tfevents; touch copy/*"
         self.assertIn("did not see which process wrote it", self.results(self.finish(script, *flags))[1])
-        self.assertEqual(self.curves(self.finish("touch copy/*", *flags, "--results", "copy/*")), expected[2])
+        self.assertEqual(self.curves(self.finish("touch copy/*", *flags, "--results", "copy/*")), {})
+        self.assertEqual(self.curves(self.finish("mkdir new; cp copy/* new", *flags, "--results", "new/*")), expected[2])
 
     def test_a_file_with_an_unknown_or_second_writer_gives_a_warning(self) -> None:
         """tensorboardX opens the file of `add_hparams` only briefly, and names its files by the second."""

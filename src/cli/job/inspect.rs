@@ -296,7 +296,10 @@ fn remote_settings(spec: &JobSpec, checkpoints: String) -> [(&'static str, Strin
         ("Inputs", joined(remote.inputs.iter())),
         ("Artifacts", joined(remote.artifacts.iter().map(|path| quoted(path)))),
         ("Device filter", joined(remote.no_device_filter.then_some("off").into_iter())),
-        ("Results from", joined(remote.results.iter().map(|path| quoted(path)))),
+        (
+            "Results from",
+            joined(remote.results.iter().chain(&remote.results_patterns).map(|path| quoted(path))),
+        ),
         ("Output files", joined(remote.discard_output.then_some("not kept").into_iter())),
         (
             if remote.resumable { "Resumable" } else { "Checkpoints" },

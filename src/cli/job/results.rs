@@ -1,22 +1,22 @@
 //! `drigs results`: prints the parameters and results of the tasks of jobs.
 
-mod best;
 mod columns;
 mod curves;
-
-use std::{cmp::Ordering, collections::BTreeSet};
+mod groups;
 
 use clap::Args;
-use futures::TryStreamExt as _;
 
-use self::best::{Best, Goal, Mode};
-use self::columns::{Column, FIXED, Key, private_notice};
-use crate::context::pages;
+use self::columns::{Column, FIXED};
 use crate::job::lookup::JobArg;
 use crate::screen::csv;
 use crate::{Cell, Failure, Format, Screen, Session, Table};
-use drigs_client::api::{MAX_PAGE_SIZE, TargetRef, TaskFilter, TaskView, json};
-use drigs_core::model::{Collect as _, Millis, Sort as _, TaskId, counted};
+use drigs_client::api::results::compare::{
+    self, Goal, MAX_WARNINGS, Mode, Row, View, private_notice,
+};
+use drigs_client::api::{
+    ApiError, ErrorKind, TaskView, json, output_files::OutputFilter, results::text,
+};
+use drigs_core::model::{Collect as _, Millis, Sort as _, counted};
 
 /// Maximum number of tasks, which all must be in memory to be sorted.
 const MAX_TASKS: usize = 100_000;
@@ -47,9 +47,24 @@ pub struct ResultsArgs {
     /// Print every point of the curves, instead of the last values
     #[arg(long, conflicts_with = "sort")]
     curves: bool,
-    /// With --curves: print only the curves with this name
+    /// With --curves: print only the curves with this name or tag
     #[arg(long, value_name = "KEY", requires = "curves")]
     key: Option<String>,
+    /// Show the mean and standard deviation of the tasks that agree in these parameters, results or `job`
+    #[arg(long, value_name = "KEYS", value_delimiter = ',')]
+    group_by: Vec<String>,
+    /// With --curves: use this step, such as epoch, for the curves that have it
+    #[arg(long, value_name = "NAME", requires = "curves")]
+    axis: Option<String>,
+    /// With --curves: add the moving mean over this share of each curve's points, such as 0.05
+    #[arg(long, value_name = "SHARE", requires = "curves", value_parser = share)]
+    smooth: Option<f64>,
+    /// With --curves: add each point's attempt, and the points that a rollback has abandoned
+    #[arg(long, requires = "curves", conflicts_with = "group_by")]
+    attempts: bool,
+    /// With --key: have the workers read the logs again, so that nothing is thinned
+    #[arg(long, requires = "key", conflicts_with = "smooth")]
+    all_points: bool,
 }
 
 const EXAMPLES: &str = "\
@@ -57,30 +72,52 @@ Examples:
   drigs results 12 --sort loss
   drigs results 12 13 --sort accuracy --reverse -o csv
   drigs results 12 --sort-min val/loss --column lr --column val/loss
+  drigs results 12 --sort-min val/loss --group-by lr
   drigs results 12 --curves --key loss -o csv
 
 A task's results and curves come from the TensorBoard scalars that it writes.
-To use a log in CSV or JSON instead, submit with --results PATH.
+To use a log in CSV or JSON instead, give --results PATH to submit or, later, to update.
+For numbers that the job prints, give --results-pattern REGEX.
 
 A task can also append lines to the file $DRIGS_RESULTS_FILE:
   {\"step\": 100, \"loss\": 0.31}";
 
-/// A task, and its best value if the user asked for one.
-type Row<'a> = (&'a TaskView, Option<&'a Best>);
-
 pub async fn run(args: ResultsArgs, session: &mut Session<'_>) -> Result<(), Failure> {
-    let targets = JobArg::resolve_all(&args.jobs.unwrap_or(vec![JobArg::Last]), session).await?;
-    let (ids, tasks) = fetch(&targets, session).await?;
-    if args.curves {
-        return curves::run(&ids, args.key, session).await;
+    let targets =
+        JobArg::resolve_all(args.jobs.as_deref().unwrap_or(&[JobArg::Last]), session).await?;
+    let (api, view) = (
+        session.api,
+        View { key: args.key, axis: args.axis, smooth: args.smooth, all_points: args.all_points },
+    );
+    let mut rows = compare::rows(api, &targets, session.consistency, MAX_TASKS).await?;
+    if args.curves && args.group_by.is_empty() {
+        return curves::run(&rows, &view, args.attempts, session).await;
+    } else if args.curves {
+        return groups::curves(&rows, &args.group_by, &view, session).await;
     }
-    let all = columns::all(&tasks);
-    warn(&tasks, &all, &mut session.screen);
-    let sort = args.sort.map(|it| columns::find(&all, "--sort", &it, &tasks)).transpose()?;
+    if warn(&rows, &mut session.screen) {
+        suggest_logs(&rows, session).await;
+    }
+    for name in args.sort.iter().chain(&args.column) {
+        compare::complete(api, &mut rows, name)
+            .await
+            .map_err(|it| usage("--sort or --column", it))?;
+    }
+    let goal = args.sort_min.map(|name| Goal { name, mode: Mode::Min });
+    let goal = goal.or(args.sort_max.map(|name| Goal { name, mode: Mode::Max }));
+    if let Some(goal) = &goal {
+        let warnings = goal
+            .rank(api, &mut rows)
+            .await
+            .map_err(|it| usage(&format!("--sort-{}", goal.mode), it))?;
+        session.screen.warn(warnings);
+    }
+    let all = columns::all(&rows);
+    let sort = args.sort.map(|it| columns::find(&all, "--sort", &it, &rows)).transpose()?;
     let mut shown = Vec::from_iter(all.iter().filter(|_| args.column.is_empty()));
     for name in &args.column {
         if !shown.iter().any(|it| it.header == *name) {
-            shown.push(columns::find(&all, "--column", name, &tasks)?);
+            shown.push(columns::find(&all, "--column", name, &rows)?);
         }
     }
     let is_structured = matches!(session.screen.format, Format::Json | Format::Yaml);
@@ -91,102 +128,115 @@ pub async fn run(args: ResultsArgs, session: &mut Session<'_>) -> Result<(), Fai
         )));
     }
 
-    let goal = args.sort_min.map(|name| Goal { name, mode: Mode::Min });
-    let goal = goal.or(args.sort_max.map(|name| Goal { name, mode: Mode::Max }));
-    let best = match &goal {
-        Some(goal) => goal.fetch(&ids, &tasks, session).await?,
-        None => Vec::new(),
-    };
-    let mut rows = Vec::from_iter(tasks.iter().enumerate().map(|(at, it)| (it, best.get(at))));
-    if let Some(Column { key, .. }) = sort {
-        rows.order_by(|a, b| compare(key.value(a.0), key.value(b.0), args.reverse));
-    } else if let Some(Goal { mode, .. }) = goal {
-        rows.order_by(|a, b| {
-            compare(best_text(a).as_deref(), best_text(b).as_deref(), mode == Mode::Max)
-        });
+    let (screen, best) = (&mut session.screen, goal.as_ref().map(|it| best_header(it, &all)));
+    if !args.group_by.is_empty() {
+        let order =
+            groups::Order { mode: goal.map(|it| it.mode), column: sort, reverse: args.reverse };
+        return groups::results(&rows, &args.group_by, (&shown, best.as_deref()), order, screen);
     }
-
-    let (screen, best) = (&mut session.screen, goal.map(|it| best_header(&it, &all)));
+    let mut sorted = Vec::from_iter(&rows);
+    if let Some(Column { key, .. }) = sort {
+        sorted
+            .order_by(|a, b| compare::order(key.value(&a.task), key.value(&b.task), args.reverse));
+    }
     if is_structured {
         let selected = Some(shown.as_slice()).filter(|_| !args.column.is_empty());
-        return screen.report(&Vec::from_iter(rows.iter().map(|it| to_json(it, selected))));
+        return screen.report(&Vec::from_iter(sorted.iter().map(|it| to_json(it, selected))));
     }
     let format = if screen.format == Format::Csv { to_csv } else { table };
-    screen.print(&format(&rows, &shown, best.as_deref(), screen))
+    screen.print(&format(&sorted, &shown, best.as_deref(), screen))
 }
 
-/// Returns the tasks of `targets`, each once, and their IDs.
-async fn fetch(
-    targets: &[TargetRef],
-    session: &Session<'_>,
-) -> Result<(Vec<TaskId>, Vec<TaskView>), Failure> {
-    let (mut tasks, mut seen) = (Vec::new(), BTreeSet::new());
-    for (job, index) in targets.iter().map(|it| (it.job(), it.index())) {
-        let filter = TaskFilter { job, index, states: vec![], limit: MAX_PAGE_SIZE, after: None };
-        let mut listing = pages::tasks(session.api, filter, session.consistency);
-        while let Some(task) = listing.try_next().await? {
-            tasks.extend(
-                seen.insert((job, task.index)).then_some((TaskId { job, index: task.index }, task)),
-            );
-            if tasks.len() > MAX_TASKS {
-                return Err(Failure::failed(format!(
-                    "with job {job}, there are more than {MAX_TASKS} tasks; read them in pages from GET /v1/jobs/{job}/tasks"
-                )));
-            }
-        }
-        if let Some(index) = index.filter(|it| !seen.contains(&(job, *it))) {
-            return Err(Failure::not_found(format!("job {job} has no task {index}")));
-        }
+fn share(text: &str) -> Result<f64, &'static str> {
+    text.parse()
+        .ok()
+        .filter(|it| *it > 0.0 && *it <= 1.0)
+        .ok_or("give a number above 0 and up to 1")
+}
+
+/// Blames `flag` for a name that is unknown or ambiguous.
+fn usage(flag: &str, error: ApiError) -> Failure {
+    match error.kind {
+        ErrorKind::Invalid => Failure::usage(format!("{flag}: {}", error.message)),
+        _ => error.into(),
     }
-    Ok(tasks.into_iter().unzip())
 }
 
-fn warn(tasks: &[TaskView], columns: &[Column<'_>], screen: &mut Screen<'_>) {
-    let private = tasks.iter().filter_map(private_notice).into_set();
+/// Prints the tasks' problems. Returns whether no task has any value, although the caller may read them.
+fn warn(rows: &[Row], screen: &mut Screen<'_>) -> bool {
+    let tasks = rows.iter().map(|it| &it.task);
+    let private = tasks.clone().filter_map(private_notice).into_set();
     screen.warn(&private);
-    let readable = tasks.iter().filter(|it| private_notice(it).is_none());
+    let readable = tasks.clone().filter(|it| private_notice(it).is_none());
     let errors =
         readable.filter_map(|it| Some((&it.task_id, it.results.as_ref()?.error.as_ref()?)));
-    for (task, error) in errors.clone().take(curves::MAX_WARNINGS) {
+    for (task, error) in errors.clone().take(MAX_WARNINGS) {
         screen.note(format!("drigs: warning: task {task}: {error}"));
     }
-    match errors.count() {
-        0 if private.is_empty() && !columns.iter().any(|it| matches!(it.key, Key::Result(_))) => screen.note(
-            "no task has results yet; they come from its TensorBoard scalars, the file $DRIGS_RESULTS_FILE or `submit --results`; see `drigs results -h`",
-        ),
-        count if count > curves::MAX_WARNINGS => {
-            let tasks = counted(count, "task");
-            screen
-                .note(format!("drigs: warning: {tasks} have invalid results; -o json lists them"));
-        }
-        _ => {}
+    let count = errors.count();
+    if count > MAX_WARNINGS {
+        screen.note(format!(
+            "drigs: warning: {} have invalid results; -o json lists them",
+            counted(count, "task")
+        ));
     }
+    private.is_empty() && tasks.flat_map(|it| &it.results).all(|it| it.values.is_empty())
 }
 
-/// Orders finite numbers first, then other text, and then missing values, in either direction.
-fn compare(a: Option<&str>, b: Option<&str>, reverse: bool) -> Ordering {
-    let number = |text: Option<&str>| text?.parse::<f64>().ok().filter(|it| it.is_finite());
-    // A float cannot tell large integers apart.
-    let integer = |text: Option<&str>| text?.parse::<i128>().ok();
-    let within = match (number(a), number(b)) {
-        (Some(x), Some(y)) => x.total_cmp(&y).then(integer(a).cmp(&integer(b))),
-        _ => a.cmp(&b),
+/// Names the first task's output files that may be logs, and the commands that read them.
+async fn suggest_logs(rows: &[Row], session: &mut Session<'_>) {
+    const EXTENSIONS: [&str; 5] = [".csv", ".tsv", ".json", ".jsonl", ".ndjson"];
+    const MAX_SUGGESTED: usize = 10;
+    session.screen.note("no task has results yet; they come from its TensorBoard scalars, the file $DRIGS_RESULTS_FILE or a log that you name");
+    let Some(Row { id, task, .. }) = rows.iter().find(|it| it.task.started_at.is_some()) else {
+        return;
     };
-    let class = |text: Option<&str>| (number(text).is_none(), text.is_none());
-    class(a).cmp(&class(b)).then(if reverse { within.reverse() } else { within })
+    let filter = OutputFilter {
+        job: id.job,
+        task: Some(id.index),
+        attempt: Some(task.attempt),
+        max_files: 1000,
+        path: String::new(),
+    };
+    // Only the job's owner may list them.
+    let Ok(report) = session.api.output_files(filter).await else { return };
+    let files = report.attempts.iter().flat_map(|it| &it.files).map(|it| &it.path);
+    let logs = files
+        .filter(|path| EXTENSIONS.iter().any(|it| path.to_lowercase().ends_with(it)))
+        .into_set();
+    let mut logs = Vec::from_iter(logs);
+    logs.order_by_key(|it| it.ends_with(".json"));
+    for path in logs.iter().take(MAX_SUGGESTED) {
+        let mut path = drigs_core::model::escape_glob(path);
+        // Other tasks may have named their directories differently.
+        if let Some((dirs, name)) = path.rsplit_once('/').filter(|_| rows.len() > 1) {
+            path = "*/".repeat(dirs.split('/').count()) + name;
+        }
+        session.screen.note(format!(
+            "  drigs update {} --results {}",
+            id.job,
+            shlex::try_quote(&path).unwrap_or_default()
+        ));
+    }
+    if logs.len() > MAX_SUGGESTED {
+        session
+            .screen
+            .note(format!("  `drigs artifacts --output-files {}` lists more files", id.job));
+    }
+    session.screen.note(format!(r"  drigs update {} --results-pattern 'loss[:= ]+(?P<loss>[-+.\de]+)'    # for printed numbers; adapt it to the lines in `drigs logs`", id.job));
 }
 
 fn duration(task: &TaskView, screen: &Screen<'_>) -> Option<Millis> {
     Some(task.ended_at.unwrap_or_else(|| screen.now()).since(task.started_at?))
 }
 
-fn best_text((_, best): &Row<'_>) -> Option<String> {
-    best.and_then(|it| it.value).map(curves::text)
+fn best_text(row: &Row) -> Option<String> {
+    row.best.as_ref().and_then(|it| it.value).map(text)
 }
 
 /// Returns a name such as `min(loss)` that no other column has.
 fn best_header(goal: &Goal, columns: &[Column<'_>]) -> String {
-    let mut header = format!("{}({})", goal.mode.as_str(), goal.name);
+    let mut header = format!("{}({})", goal.mode, goal.name);
     while columns.iter().any(|it| it.header == header) {
         header.insert_str(0, "best.");
     }
@@ -195,31 +245,31 @@ fn best_header(goal: &Goal, columns: &[Column<'_>]) -> String {
 
 /// `best` is the header of the best values.
 fn table(
-    rows: &[Row<'_>],
+    rows: &[&Row],
     columns: &[&Column<'_>],
     best: Option<&str>,
     screen: &Screen<'_>,
 ) -> String {
-    let mut table = Table::new(rows).column("TASK", |(task, _)| task.task_id.as_str());
+    let mut table = Table::new(rows).column("TASK", |it| it.task.task_id.as_str());
     if let Some(header) = best {
         table =
             table.named_column(&header.replace('\n', "\\n"), |row| Cell::optional(best_text(row)));
     }
     for Column { header, key } in columns {
         let cell =
-            |(task, _): &Row<'_>| Cell::optional(key.value(task).map(|it| it.replace('\n', "\\n")));
+            |row: &&Row| Cell::optional(key.value(&row.task).map(|it| it.replace('\n', "\\n")));
         table = table.named_column(&header.replace('\n', "\\n"), cell);
     }
     let elapsed = |task: &TaskView| task.started_at.map(|at| screen.elapsed(at, task.ended_at));
     table
-        .column("STATE", |(task, _)| Cell::state(task.status))
-        .column(">TIME", |(task, _)| Cell::optional(elapsed(task)))
+        .column("STATE", |it| Cell::state(it.task.status))
+        .column(">TIME", |it| Cell::optional(elapsed(&it.task)))
         .draw(screen)
 }
 
 /// The best values come last, so that the other columns keep their positions.
 fn to_csv(
-    rows: &[Row<'_>],
+    rows: &[&Row],
     columns: &[&Column<'_>],
     best: Option<&str>,
     screen: &Screen<'_>,
@@ -227,7 +277,7 @@ fn to_csv(
     let [id, end @ ..] = FIXED;
     let names = columns.iter().map(|it| it.header.as_str());
     let header = [id].into_iter().chain(names).chain(end).chain(best).map(String::from);
-    let lines = rows.iter().map(|row @ (task, _)| {
+    let lines = rows.iter().map(|row @ Row { task, .. }| {
         let values = columns.iter().map(|it| it.key.value(task).unwrap_or_default().to_owned());
         let seconds = duration(task, screen).map(|it| (it.0 as f64 / 1000.0).to_string());
         let end = [task.status.to_string(), seconds.unwrap_or_default()];
@@ -237,7 +287,7 @@ fn to_csv(
     csv::from_rows(screen.header.then(|| header.collect()).into_iter().chain(lines))
 }
 
-fn to_json((task, best): &Row<'_>, selected: Option<&[&Column<'_>]>) -> serde_json::Value {
+fn to_json(Row { task, best, .. }: &Row, selected: Option<&[&Column<'_>]>) -> serde_json::Value {
     let mut value = match selected {
         Some(columns) => json::to_value(&columns::select(task, columns)),
         None => json::to_value(task),
@@ -246,30 +296,4 @@ fn to_json((task, best): &Row<'_>, selected: Option<&[&Column<'_>]>) -> serde_js
         value["best"] = json::to_value(best);
     }
     value
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Others sorted numbers as text (comet-ml/issue-tracking#109), took NaN for zero (microsoft/nni#2775), or failed on a mix of
-    /// NaN and missing values (mlflow/mlflow#3406).
-    #[test]
-    fn numbers_sort_by_value_and_the_rest_comes_last() {
-        let sorted = |reverse| {
-            let texts = "1100 NaN -Infinity - 150 1e-05 9007199254740993 -2 9007199254740992";
-            let mut values =
-                Vec::from_iter(texts.split(' ').map(|it| Some(it).filter(|_| it != "-")));
-            values.sort_by(|a, b| compare(*a, *b, reverse));
-            Vec::from_iter(values.iter().map(|it| it.unwrap_or("-"))).join(" ")
-        };
-        assert_eq!(
-            sorted(false),
-            "-2 1e-05 150 1100 9007199254740992 9007199254740993 -Infinity NaN -"
-        );
-        assert_eq!(
-            sorted(true),
-            "9007199254740993 9007199254740992 1100 150 1e-05 -2 NaN -Infinity -"
-        );
-    }
 }

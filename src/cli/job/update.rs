@@ -1,4 +1,4 @@
-//! `drigs update`: changes the settings of unfinished jobs, and adds artifacts to any job.
+//! `drigs update`: changes the settings of unfinished jobs, and adds artifacts or a source of results to any job.
 
 use clap::Args;
 
@@ -25,6 +25,7 @@ Examples:
   drigs update 12 --time 8h
   drigs update 12 13 --queue night --gpus 2
   drigs update 12 --artifacts out
+  drigs update 12 --results out/progress.csv
   drigs update 12 --resumable
   drigs update 12 --dependency none --max-running 4";
 
@@ -32,7 +33,9 @@ pub async fn run(mut args: UpdateArgs, session: &mut Session<'_>) -> Result<(), 
     session.screen.warn(args.settings.warnings());
     let gpus = args.settings.gpus.as_deref().xor(args.settings.gpus_per_node.as_deref());
     check_gpus(gpus.filter(|it| !it.is_empty() && *it != "any"), session.api).await?;
-    let among = if args.settings.artifacts.is_empty() { Among::Unfinished } else { Among::All };
+    let UpdateDraft { artifacts, results, results_patterns, .. } = &args.settings;
+    let fits_finished = !artifacts.is_empty() || results.is_some() || !results_patterns.is_empty();
+    let among = if fits_finished { Among::All } else { Among::Unfinished };
     let ids = JobArg::resolve_all_unique(&args.ids, among, session).await?;
     if let Some(text) = args.settings.dependencies.take() {
         let replace = |ids: names::Ids<'_>| names::replace("--dependency", &text, ids);

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::fake::{Fake, task};
 use super::run_on;
 use drigs_client::api::TaskView;
-use drigs_client::api::results::{Curve, PRIVATE, TaskCurves};
+use drigs_client::api::results::{Curve, PRIVATE, Point, TaskCurves};
 use drigs_core::model::{Results, TaskState};
 
 /// Returns a cluster whose job 14 has one task for each list of values of the curve `name`.
@@ -18,9 +18,10 @@ fn sweep(name: &str, tasks: &[&[f64]]) -> Fake {
             results: Some(Results { values: last.into_iter().collect(), error: None }),
             ..task(index, TaskState::Running)
         };
-        let (steps, values) = (vec![1.0; values.len()], values.to_vec());
-        let curve = Curve { name: name.into(), axis: "step".into(), steps, values, thinned: false };
-        let curves = TaskCurves { task_id: task.task_id.clone(), curves: vec![curve], error: None };
+        let points = values.iter().map(|it| Point::new(1.0, *it)).collect();
+        let (name, tag) = (name.into(), name.into());
+        let curves = vec![Curve { name, tag, axis: "step".into(), points, ..Curve::default() }];
+        let curves = TaskCurves { task_id: task.task_id.clone(), curves, ..TaskCurves::default() };
         (task, curves)
     });
     Fake { sweep: sweep.collect(), ..Fake::default() }

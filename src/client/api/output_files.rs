@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use drigs_core::model::{
-    AttemptId, BlobHash, Bytes, Collect as _, JobId, Millis, Timestamp, counted,
+    AttemptId, BlobHash, Bytes, Collect as _, JobId, Millis, Results, ResultsSource, Timestamp,
+    counted,
 };
 
 /// Maximum number of files that one answer names.
@@ -108,6 +109,39 @@ pub enum WorkerRequest {
     Upload { paths: Vec<String> },
     /// Likewise, with what these paths name as artifacts.
     UploadArtifacts { paths: Vec<String> },
+    /// Asks for a [`Reading`] of the attempt's logs.
+    ReadResults(ReadRequest),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadRequest {
+    /// The path has the task's sweep values. An empty source stands for the results file and the event files.
+    pub source: ResultsSource,
+    /// If set, only the curves of this key are read, and they are not thinned.
+    pub key: Option<String>,
+    /// Leaves out the values that are text, because the worker no longer has the job's secrets to mask them.
+    pub only_numbers: bool,
+}
+
+/// What an attempt's logs hold. This is a stored format: a line of JSON, and then the curves.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reading {
+    pub source: ResultsSource,
+    pub results: Results,
+    /// The attempt's encoded record.
+    #[serde(skip)]
+    pub curves: Vec<u8>,
+}
+
+impl Reading {
+    pub fn encode(&self) -> Vec<u8> {
+        [&serde_json::to_vec(self).unwrap_or_default()[..], b"\n", &self.curves].concat()
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<Reading> {
+        let (json, curves) = bytes.split_at(bytes.iter().position(|it| *it == b'\n')?);
+        Some(Reading { curves: curves[1..].to_vec(), ..serde_json::from_slice(json).ok()? })
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -33,7 +33,7 @@ pub const CURVES_RANK: u32 = u32::MAX - 1;
 const MAGIC: &[u8] = b"DRIGSLG1";
 const HEADER_BYTES: u64 = 17;
 /// Maximum size of a record, including its timestamps.
-const MAX_RECORD_BYTES: usize = 1 << 20;
+pub const MAX_RECORD_BYTES: usize = 1 << 20;
 /// Maximum amount of output that is searched for the last lines.
 const MAX_TAIL_BYTES: usize = 4 << 20;
 

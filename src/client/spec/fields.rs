@@ -397,6 +397,11 @@ job_fields! {
             .key("results", Kind::Text, remote::relative_path)
             .write_some(|spec| Some(json!(spec.remote().results.as_ref()?)))
             .apply(|spec, path| spec.remote_mut().results = Some(path));
+        /// Regular expression whose named groups are results, as in 'loss: (?P<loss>\S+)'. It reads the output, or --results (repeatable).
+        results_patterns: Vec<String> => repeated_flag(DATA, "--results-pattern REGEX", remote::results_pattern)
+            .list_key("results_patterns", Kind::TextList, remote::results_pattern)
+            .write_some(|spec| remote::text_list(&spec.remote().results_patterns))
+            .apply(|spec, pattern| spec.remote_mut().results_patterns.push(pattern));
         /// Let the worker delete the files that the job writes in its working directory soon after its end, instead of keeping them.
         discard_output: Option<bool> => flag(DATA, "--discard-output", value::switch)
             .node_key("discard_output", Kind::Bool, Node::boolean)

@@ -14,6 +14,10 @@ pub fn relative_path(text: &str) -> Parsed<String> {
     Ok(if parts.is_empty() { String::from(".") } else { parts.join("/") })
 }
 
+pub fn results_pattern(text: &str) -> Parsed<String> {
+    crate::api::results::Patterns::new(&[text.to_owned()]).map(|_| text.to_owned())
+}
+
 /// Parses an input of a job, written as `JOB[.TASK][:PATH][=DIR]`: another job's artifacts, and the directory to download them to.
 pub fn input(text: &str) -> Parsed<Input> {
     let (source, dest) = text.rsplit_once('=').unwrap_or((text, ""));

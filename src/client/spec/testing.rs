@@ -16,7 +16,7 @@ use drigs_core::model::{
 
 /// The values to try for every key, separated by spaces. A key gets those that it accepts, or the last few if it accepts any text.
 const TEXTS: &str = "0 1 2 64 100 1024 65535 65536 100000 1000000 4294967295 9007199254740991 0.001 1.01 1ms 1s 24h 500000000d \
-        uv.lock {} 1970-01-01T00:00Z aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa \
+        (?P<a>.) uv.lock {} 1970-01-01T00:00Z aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa \
     1B 1G 1024T ddp any keep stop all never oom exit:255 docker distributed torchrun 8.0 USR1@24h USR1@1ms \
     now+1h 9999-01-01T00:00Z 0-999999 0-1998:2%1 4294967293-4294967295 singleton after:1 aftercorr:1 afternotok:2.4294967295 \
     w[1-1000] 1.0:a=b 0000000000000000000000000000000000000000000000000000000000000000:1 a100:80GB:1 a q /a";

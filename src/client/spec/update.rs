@@ -6,7 +6,9 @@ use crate::spec::{
     InputError, Span, SubmitContext, constraints,
     value::{self, Parsed},
 };
-use drigs_core::model::{Dependencies, JobUpdate, Layout, Millis, QueueName, ResourceUpdate};
+use drigs_core::model::{
+    Dependencies, JobUpdate, Layout, Millis, QueueName, ResourceUpdate, ResultsSource,
+};
 
 /// New settings of a job, as the user wrote them. The flags and their values are those of `drigs submit`.
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
@@ -30,6 +32,12 @@ pub struct UpdateDraft {
     /// File or directory to add to the artifacts (repeatable). It also works for a finished job, while its worker has the files
     #[arg(long, value_name = "PATH", value_parser = super::remote::relative_path)]
     pub artifacts: Vec<String>,
+    /// Log from which to read the results and curves. It also works for a finished job, while its worker has the files
+    #[arg(long, value_name = "PATH")]
+    pub results: Option<String>,
+    /// Regular expression whose named groups are results, in the output or in --results (repeatable). It also works for a finished job
+    #[arg(long = "results-pattern", value_name = "REGEX")]
+    pub results_patterns: Vec<String>,
     /// Store snapshots of the job's directory from now on, and let every retry continue from its files. The job needs an upload
     #[arg(long)]
     pub resumable: bool,
@@ -123,8 +131,24 @@ impl UpdateDraft {
             resources: self.resources(syntax)?,
             artifacts: self.artifacts.clone(),
             resumable: self.resumable,
+            results: self.results(syntax)?,
             ..JobUpdate::default()
         })
+    }
+
+    fn results(&self, syntax: Syntax) -> Result<Option<ResultsSource>, InputError> {
+        let path =
+            syntax.parse(&self.results, "--results", "results", super::remote::relative_path)?;
+        for pattern in &self.results_patterns {
+            syntax.parse(
+                &Some(pattern.clone()),
+                "--results-pattern",
+                "results_patterns",
+                super::remote::results_pattern,
+            )?;
+        }
+        Ok(Some(ResultsSource { path, patterns: self.results_patterns.clone() })
+            .filter(|it| *it != ResultsSource::default()))
     }
 
     fn resources(&self, syntax: Syntax) -> Result<ResourceUpdate, InputError> {

@@ -147,7 +147,13 @@ impl LocalApi {
                 }
                 Reply::GetJob(detail)
             }
-            Call::ListTasks { filter, .. } => Reply::ListTasks(jobs.list_tasks(filter).await?),
+            Call::ListTasks { filter, .. } => {
+                let (job, mut page) = (filter.job, jobs.list_tasks(filter).await?);
+                if let Some(files) = self.output_files.get() {
+                    Box::pin(files.results.overlay(job, &mut page.tasks)).await?;
+                }
+                Reply::ListTasks(page)
+            }
             Call::ListRecords { filter, .. } => {
                 Reply::ListRecords(Box::pin(records::list(jobs, filter)).await?)
             }
@@ -167,9 +173,9 @@ impl LocalApi {
                 let send = |worker, message| sessions.send(worker, message);
                 Reply::FindAccounts(Box::pin(sessions.paths.accounts(raft, &user, &send)).await)
             }
-            Call::UpdateJob { request } => {
-                Reply::UpdateJob(Box::pin(updates::update_job(replica, request)).await?)
-            }
+            Call::UpdateJob { request } => Reply::UpdateJob(
+                Box::pin(updates::update_job(replica, self.output_files.get(), request)).await?,
+            ),
             Call::Wait { jobs: ids, timeout } => Reply::Wait(jobs.wait(ids, timeout).await?),
             Call::ReadLog { request } => Reply::ReadLog(output.open_logs(request).await?),
             Call::ListWorkers { .. } => Reply::ListWorkers(self.list_workers()),
@@ -236,7 +242,8 @@ impl LocalApi {
                 Reply::GetMetrics(Box::pin(sessions.metrics.of_job(replica, filter)).await?)
             }
             Call::GetCurves { filter } => {
-                Reply::GetCurves(Box::pin(curves::read(output, filter)).await?)
+                let named = self.output_files.get().map(|it| &it.results);
+                Reply::GetCurves(Box::pin(curves::read(output, named, filter)).await?)
             }
             Call::GetJobUsage { filter, .. } => {
                 Reply::GetJobUsage(Box::pin(sessions.metrics.by_job(replica, filter)).await?)

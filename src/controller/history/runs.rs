@@ -3,7 +3,7 @@
 use super::History;
 use crate::{calls::replica::store_error, raft::Raft, store::AttemptQuery};
 use drigs_client::api::ApiError;
-use drigs_core::model::{AttemptId, Job, JobId, Metrics, Sort as _};
+use drigs_core::model::{AttemptId, Job, JobId, Metrics, Sort as _, Timestamp};
 use drigs_core::state::Rejection;
 
 /// One node of an attempt that has started.
@@ -13,6 +13,7 @@ pub struct Run {
     pub node: u32,
     pub worker: String,
     pub is_running: bool,
+    pub started_at: Timestamp,
 }
 
 /// Returns the first `limit` runs that match, sorted by attempt and node, and how many more there are.
@@ -54,6 +55,7 @@ pub async fn list(
         attempt: it.attempt,
         node: it.node,
         is_running: it.ended_at.is_none(),
+        started_at: it.started_at,
         worker: it.worker,
     });
     Ok((runs.collect(), more))

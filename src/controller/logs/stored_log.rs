@@ -31,7 +31,9 @@ impl StoredLog {
         let all = state.task_blobs(request.task, BlobKind::Log).rev();
         let mut logs = all
             .filter(|(key, _)| {
-                attempts.contains(&key.attempt) && node.is_none_or(|it| it == key.node)
+                !key.is_named_results()
+                    && attempts.contains(&key.attempt)
+                    && node.is_none_or(|it| it == key.node)
             })
             .peekable();
         let attempt = logs.peek()?.0.attempt_id();

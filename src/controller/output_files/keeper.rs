@@ -167,6 +167,12 @@ impl Keeper {
         run: &Run,
         request: WorkerRequest,
     ) -> Result<T, Obstacle> {
+        serde_json::from_slice(&self.answer(run, request).await?).map_err(|it| {
+            Obstacle::Permanent(format!("the answer of {} is invalid: {it}", run.worker))
+        })
+    }
+
+    pub async fn answer(&self, run: &Run, request: WorkerRequest) -> Result<Vec<u8>, Obstacle> {
         self.check_worker(run)?;
         let target = StreamTarget::Output(request);
         let stream = match self
@@ -188,9 +194,7 @@ impl Keeper {
         while let Some(piece) = stream.recv().await?.filter(|_| answer.len() < MAX_ANSWER_BYTES) {
             answer.extend(piece);
         }
-        serde_json::from_slice(&answer).map_err(|it| {
-            Obstacle::Permanent(format!("the answer of {} is invalid: {it}", run.worker))
-        })
+        Ok(answer)
     }
 
     fn check_worker(&self, run: &Run) -> Result<(), Obstacle> {

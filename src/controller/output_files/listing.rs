@@ -44,7 +44,7 @@ pub async fn locate(
     path: &str,
     limit: Duration,
 ) -> Result<AttemptOutput, ApiError> {
-    let Run { attempt, node, worker, is_running } = run.clone();
+    let Run { attempt, node, worker, is_running, .. } = run.clone();
     let stored =
         keeper.stored(BlobKey::new(BlobKind::Output, attempt, node)).filter(|it| it.complete);
     let mut entry = AttemptOutput {

@@ -4,6 +4,7 @@
 mod artifacts;
 mod keeper;
 mod listing;
+pub mod named_results;
 mod requests;
 mod sources;
 mod waiting;
@@ -17,7 +18,7 @@ use std::{
 use tokio_util::task::AbortOnDropHandle;
 
 pub use self::sources::check_sources;
-use self::{keeper::Keeper, requests::Requests};
+use self::{keeper::Keeper, named_results::NamedResults, requests::Requests};
 use crate::{blobs::Storage, calls::replica::Replica, workers::relay::Relay};
 use drigs_client::api::{
     ApiError,
@@ -32,12 +33,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub struct OutputFiles {
     keeper: Arc<Keeper>,
     requests: Requests,
+    pub results: Arc<NamedResults>,
 }
 
 impl OutputFiles {
     pub fn new(replica: Replica, relay: Relay, storage: Storage) -> Arc<OutputFiles> {
         let keeper = Arc::new(Keeper::new(replica, relay, storage));
-        Arc::new(OutputFiles { keeper, requests: Requests::default() })
+        Arc::new(OutputFiles {
+            results: NamedResults::new(keeper.clone()),
+            keeper,
+            requests: Requests::default(),
+        })
     }
 
     pub async fn list(&self, filter: OutputFilter) -> Result<OutputReport, ApiError> {

@@ -126,6 +126,8 @@ fn api_routes() -> (Router<AppState>, utoipa::openapi::OpenApi) {
         .routes(routes!(jobs::show, update::change))
         .routes(routes!(jobs::tasks))
         .routes(routes!(curves::curves))
+        .routes(routes!(curves::results))
+        .routes(routes!(curves::mean_curves))
         .routes(routes!(metrics::metrics))
         .routes(routes!(jobs::explain))
         .routes(routes!(jobs::diagnose))

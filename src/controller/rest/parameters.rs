@@ -106,7 +106,7 @@ mod tests {
         expect![[r#"
             GET /v1/jobs?: fine
             GET /v1/jobs?limit=1&status=RUNNING: fine
-            HEAD /v1/jobs?limits=1: Problem { kind: "about:blank", title: "Bad Request", status: 400, detail: "unknown parameter `limits` for GET /v1/jobs; valid parameters: status, user, queue, name, search, since, active, limit, cursor, spec", reason: None }
+            HEAD /v1/jobs?limits=1: Problem { kind: "about:blank", title: "Bad Request", status: 400, detail: "unknown parameter `limits` for GET /v1/jobs; valid parameters: status, user, queue, name, search, reason, since, active, limit, cursor, spec", reason: None }
             POST /v1/jobs?strict=true&dry%2Drun=true: Problem { kind: "about:blank", title: "Bad Request", status: 400, detail: "unknown parameter `dry-run` for POST /v1/jobs; valid parameters: dry_run, strict, user, default_user", reason: None }
             POST /v1/jobs/{id}/cancel?force: Problem { kind: "about:blank", title: "Bad Request", status: 400, detail: "unknown parameter `force` for POST /v1/jobs/{id}/cancel; it takes no parameters", reason: None }
         "#]].assert_eq(&output);

@@ -32,6 +32,10 @@ pub(super) struct Change {
     exclude: Option<List>,
     /// `true` makes a job with an upload resumable. That cannot be undone.
     resumable: Option<bool>,
+    /// The log with the results. With `results_patterns`, it replaces the job's source, also after the job has ended.
+    results: Option<String>,
+    /// Regular expressions whose named groups are results, in `results` or else in the output.
+    results_patterns: Option<Vec<String>>,
     queue: Option<String>,
     /// Dependencies that replace the current ones, such as `afterok:12`.
     depends_on: Option<List>,
@@ -86,6 +90,8 @@ impl From<Change> for UpdateDraft {
             array: None,
             artifacts: Vec::new(),
             resumable: change.resumable == Some(true),
+            results: change.results,
+            results_patterns: change.results_patterns.unwrap_or_default(),
             exclude: change.exclude.map(list),
             queue: change.queue,
             dependencies: change.depends_on.map(list),

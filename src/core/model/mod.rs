@@ -96,8 +96,8 @@ pub use self::jobs::spec::{
     Array, Backend, Checkpoint, Container, Dependency, Distribution, GpuRequest, JobSpec, Launcher,
     Layout, LostAfter, Notice, Pull, Request, Retry, RetryCause, Stop,
 };
-pub use self::jobs::sweep::Sweep;
-pub use self::jobs::update::{Dependencies, JobUpdate, ResourceUpdate};
+pub use self::jobs::sweep::{Sweep, escape_glob};
+pub use self::jobs::update::{Dependencies, JobUpdate, ResourceUpdate, ResultsSource};
 pub use self::jobs::{exports, own_directory};
 pub use self::jobs::{path_pattern, submit_context, tmp_disk};
 pub use self::machines::capabilities::Capabilities;

@@ -352,6 +352,17 @@ impl Command {
             {
                 crate::level::DRIVERS_LEVEL
             }
+            Command::SubmitJob(submission) | Command::SubmitJobWithFiles { submission, .. }
+                if !submission.spec.remote().results_patterns.is_empty() =>
+            {
+                crate::level::NAMED_RESULTS_LEVEL
+            }
+            Command::UpdateJob { update, .. } if update.results.is_some() => {
+                crate::level::NAMED_RESULTS_LEVEL
+            }
+            Command::ChangeBlobs(BlobChange::Attach(it)) if it.key.is_named_results() => {
+                crate::level::NAMED_RESULTS_LEVEL
+            }
             Command::ChangeDatasets(DatasetChange::RecordContents { .. }) => SHELL_LEVEL,
             Command::ChangeDatasets(DatasetChange::Create { dataset, .. })
                 if !dataset.contents.is_empty() =>

@@ -6,7 +6,8 @@ use std::{borrow::Cow, collections::BTreeMap};
 
 use serde_json::{Deserializer, from_str, value::RawValue};
 
-use drigs_core::model::{Collect as _, Results, Sort as _, counted, text::strip_bom};
+use drigs_client::api::results::prominence;
+use drigs_core::model::{Collect as _, Results, counted, text::strip_bom};
 
 pub const VARIABLE: &str = "DRIGS_RESULTS_FILE";
 /// What messages call the results file.
@@ -129,7 +130,8 @@ fn add_problem_of(subject: &str, results: &mut Results, problem: &str) {
     results.error = Some(format!("{subject} {problem}"));
 }
 
-/// Leaves out values until the cluster accepts the results: first the very long ones, and then the most deeply nested. The error then
+/// Leaves out values until the cluster accepts the results: first the very long ones, and then the least
+/// [prominent](prominence). The error then
 /// starts with `subject` and ends with `advice`.
 pub fn fit(results: &mut Results, subject: &str, advice: &str) {
     if results.size() <= Results::MAX_SIZE {
@@ -144,7 +146,8 @@ pub fn fit(results: &mut Results, subject: &str, advice: &str) {
             counted(values.len(), "value")
         ),
     );
-    values.order_by_key(|(name, it)| (it.len() / 64, name.matches(['.', '/']).count()));
+    let rank = prominence(Vec::from_iter(values.iter().map(|it| it.0.as_str())).into_iter());
+    values.sort_by_cached_key(|(name, it)| (it.len() / 64, rank(name)));
     let mut room = Results::MAX_SIZE - results.size();
     for (name, value) in values {
         if let Some(left) = room.checked_sub(name.len() + value.len()) {

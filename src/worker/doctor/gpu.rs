@@ -60,7 +60,7 @@ async fn cuda(cards: &[Result<Card, String>]) -> Vec<Check> {
         Verdict::Unknown(cause) => Check::warning(
             CUDA,
             format!("CUDA may not start: {cause}"),
-            "check that the driver's CUDA library is installed, and run `sudo nvidia-modprobe -u -c 0`",
+            "if the driver is slow to start, enable nvidia-persistenced; otherwise check that its CUDA library is installed, and run `sudo nvidia-modprobe -u -c 0`",
         ),
         Verdict::Unusable { cause, remedy } => {
             Check::error(CUDA, format!("a GPU is unusable: {cause}"), remedy)

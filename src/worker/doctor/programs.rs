@@ -23,11 +23,7 @@ fn check(name: &'static str, worker: Option<&WorkerView>) -> Check {
             old.display(),
             programs::MIN_UV
         );
-        return Check::warning(
-            name,
-            message,
-            &format!("run `sudo drigs join` again, or {install}"),
-        );
+        return Check::warning(name, message, format!("run `sudo drigs join` again, or {install}"));
     }
     let path = match (found, announced) {
         (None, _) if programs::capabilities().contains(capability) => {

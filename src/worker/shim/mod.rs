@@ -26,7 +26,7 @@ pub(crate) mod pool;
 pub(crate) mod port;
 mod progress;
 mod relay;
-mod results;
+pub(crate) mod results;
 mod reuse;
 mod scratch;
 pub(super) mod script;

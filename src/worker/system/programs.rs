@@ -21,8 +21,11 @@ pub const NAMES: [&str; 3] = ["uv", "pixi", "micromamba"];
 pub const MIN_UV: &str = "0.9.25";
 const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The result of [`is_supported`] for each file, with the inode and the time of the change that it is for.
-static CHECKED: Mutex<BTreeMap<PathBuf, ((u64, i64), bool)>> = Mutex::new(BTreeMap::new());
+/// A file's inode and the time of its last change.
+type Stamp = (u64, i64);
+
+/// The result of [`is_supported`] for each file.
+static CHECKED: Mutex<BTreeMap<PathBuf, (Stamp, bool)>> = Mutex::new(BTreeMap::new());
 
 /// Returns the first of the [`candidates`] that is supported.
 pub fn find(name: &str) -> Option<PathBuf> {

@@ -45,6 +45,8 @@ echo "ValueError: ${m}_output $TOKEN"; eval "$2"
 /// Requests that return more than those in `surface.txt`.
 const WIDER: &str = r#"viewer GET /v1/jobs?search=mark
 viewer GET /v1/jobs/{id}?spec=true
+viewer GET /v1/results?jobs={id}
+viewer GET /v1/results?jobs={id}&min=other
 admin  GET /v1/jobs/{id}/artifacts?kind=code
 admin  GET /v1/jobs/{id}/artifacts/download?kind=code
 admin  GET /v1/jobs/{id}/artifacts/download?kind=checkpoint

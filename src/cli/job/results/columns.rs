@@ -1,13 +1,12 @@
 //! The columns of parameters and results in `drigs results`.
 
 use crate::Failure;
-use drigs_client::api::{TaskView, results::PRIVATE};
+use drigs_client::api::TaskView;
+use drigs_client::api::results::compare::{Row, choices};
 use drigs_core::model::Collect as _;
 
 /// The names of the other columns in CSV.
 pub const FIXED: [&str; 3] = ["task_id", "status", "seconds"];
-/// Maximum number of names that an error lists.
-const MAX_CHOICES: usize = 20;
 
 pub struct Column<'a> {
     /// The key's name, with a prefix if another column has the same.
@@ -22,8 +21,8 @@ pub enum Key<'a> {
 }
 
 /// Returns a column for each parameter of `tasks`, and then for each result.
-pub fn all(tasks: &[TaskView]) -> Vec<Column<'_>> {
-    let keys = Vec::from_iter(tasks.iter().flat_map(Key::all_of).into_set());
+pub fn all(rows: &[Row]) -> Vec<Column<'_>> {
+    let keys = Vec::from_iter(rows.iter().flat_map(|it| Key::all_of(&it.task)).into_set());
     keys.iter().map(|key| Column { header: key.header(&keys), key: *key }).collect()
 }
 
@@ -32,27 +31,12 @@ pub fn find<'a>(
     columns: &'a [Column<'a>],
     flag: &str,
     name: &str,
-    tasks: &[TaskView],
+    rows: &[Row],
 ) -> Result<&'a Column<'a>, Failure> {
     columns.iter().find(|it| it.header == name).ok_or_else(|| {
-        let hint = choices(columns.iter().map(|it| &it.header), tasks);
+        let hint = choices(columns.iter().map(|it| &it.header), rows);
         Failure::usage(format!("{flag}: no task has a result or parameter `{name}`; {hint}"))
     })
-}
-
-/// Returns the remedy for a name that is none of `names`.
-pub fn choices<'a>(names: impl Iterator<Item = &'a String>, tasks: &[TaskView]) -> String {
-    let known = Vec::from_iter(names.take(MAX_CHOICES).map(String::as_str));
-    match known.is_empty() {
-        true if tasks.iter().any(|it| private_notice(it).is_some()) => PRIVATE.to_owned(),
-        true => "there are none yet".to_owned(),
-        false => format!("choose one of: {}", known.join(", ")),
-    }
-}
-
-/// Returns the reason why the caller may not read the task's results.
-pub fn private_notice(task: &TaskView) -> Option<&String> {
-    task.results.as_ref()?.error.as_ref().filter(|it| it.starts_with(PRIVATE))
 }
 
 /// Returns `task` with only the parameters and results of `columns`.

@@ -1,30 +1,36 @@
 //! `drigs results --curves`: prints the points of the tasks' curves.
 
-use crate::screen::csv;
-use crate::{Failure, Format, Screen, Session, Table};
-use drigs_client::api::results::{Curve, CurveFilter, MAX_TASKS, TaskCurves};
-use drigs_core::model::{TaskId, counted};
+use std::collections::BTreeSet;
 
-/// Maximum number of tasks whose errors are printed.
-pub const MAX_WARNINGS: usize = 5;
+use futures::{StreamExt as _, TryStreamExt as _};
+
+use crate::screen::csv;
+use crate::{Failure, Format, Screen, Session};
+use drigs_client::api::results::compare::{self, MAX_WARNINGS, Row, View};
+use drigs_client::api::results::{Curve, Point, TaskCurves, text};
+use drigs_core::model::counted;
+
 /// Maximum number of points, which are all in memory.
 const MAX_POINTS: usize = 2_000_000;
+/// The number of lines that are formatted at a time.
+const CHUNK: usize = 1000;
 
-/// A task's ID, one of its curves, and the index of a point.
-type Row<'a> = (&'a str, &'a Curve, usize);
-
+/// `has_attempts` adds each point's attempt, and the abandoned points.
 pub async fn run(
-    tasks: &[TaskId],
-    key: Option<String>,
+    rows: &[Row],
+    view: &View,
+    has_attempts: bool,
     session: &mut Session<'_>,
 ) -> Result<(), Failure> {
-    let (mut found, mut points) = (Vec::new(), 0);
-    for filter in batches(tasks, key.as_deref()) {
-        for mut task in session.api.curves(filter).await? {
-            task.curves.retain(|it| !it.steps.is_empty());
-            points += task.curves.iter().map(|it| it.steps.len()).sum::<usize>();
-            found.push(task);
-        }
+    let ids = Vec::from_iter(rows.iter().map(|it| it.id));
+    let (mut tasks, mut found, mut points) =
+        (compare::curves(session.api, &ids, view).boxed(), Vec::new(), 0);
+    let mut names = BTreeSet::new();
+    while let Some(mut task) = tasks.try_next().await? {
+        names.extend(task.curves.iter().map(|it| it.name.clone()));
+        task.curves.retain(|it| !it.points.is_empty() || !it.abandoned.is_empty());
+        points += task.curves.iter().map(|it| it.points.len()).sum::<usize>();
+        found.push(task);
         if points > MAX_POINTS {
             return Err(Failure::failed(format!(
                 "the curves have more than {MAX_POINTS} points; name fewer tasks, or one curve with --key"
@@ -32,40 +38,91 @@ pub async fn run(
         }
     }
     let screen = &mut session.screen;
-    warn(&found, key.as_deref(), screen);
-    let curves =
-        found.iter().flat_map(|task| task.curves.iter().map(|it| (task.task_id.as_str(), it)));
-    let rows: Vec<Row<'_>> =
-        curves.flat_map(|(task, it)| (0..it.steps.len()).map(move |at| (task, it, at))).collect();
-    if screen.format != Format::Csv {
-        return screen.show(&found, |screen| table(&rows, screen));
+    let is_structured = matches!(screen.format, Format::Json | Format::Yaml);
+    warn(&found, view, has_attempts || is_structured, screen);
+    if found.iter().all(|it| it.curves.is_empty()) {
+        screen.note(match view.key.as_ref().filter(|_| !names.is_empty()) {
+            Some(key) => format!(
+                "no task has a curve named `{key}`; {}",
+                compare::choices(names.iter(), rows)
+            ),
+            None => String::from("no task has a curve; `drigs results JOB` says how to get one"),
+        });
     }
-    let header = screen
-        .header
-        .then(|| ["task_id", "name", "axis", "step", "value"].map(String::from).into());
-    let lines = rows.iter().map(|(task, it, at)| {
-        vec![
-            (*task).into(),
-            it.name.clone(),
-            it.axis.clone(),
-            text(it.steps[*at]),
-            text(it.values[*at]),
-        ]
-    });
-    screen.print(&csv::from_rows(header.into_iter().chain(lines)))
+    if is_structured {
+        return screen.report(&found);
+    }
+    let mut header = vec!["task_id", "name", "axis", "step", "value"];
+    header.extend(view.smooth.map(|_| "smoothed"));
+    header.extend(["attempt", "abandoned"].iter().filter(|_| has_attempts));
+    let curves = found.iter().flat_map(|task| task.curves.iter().map(move |it| (task, it)));
+    print(
+        &header,
+        &|| Box::new(curves.clone().flat_map(|(task, it)| lines(task, it, view, has_attempts))),
+        screen,
+    )
 }
 
-/// Returns the requests for the curves of `tasks`, in their order.
-pub fn batches(tasks: &[TaskId], key: Option<&str>) -> Vec<CurveFilter> {
-    let batches = tasks.chunk_by(|a, b| a.job == b.job).flat_map(|it| it.chunks(MAX_TASKS));
-    Vec::from_iter(batches.map(|batch| CurveFilter {
-        job: batch[0].job,
-        tasks: batch.iter().map(|it| it.index).collect(),
-        key: key.map(str::to_owned),
-    }))
+/// Prints lines as CSV or as a table, without holding them all. A table's first column is `TASK`, and its steps are aligned right.
+pub fn print<'a>(
+    header: &[&str],
+    lines: &dyn Fn() -> Box<dyn Iterator<Item = Vec<String>> + 'a>,
+    screen: &mut Screen<'_>,
+) -> Result<(), Failure> {
+    let is_csv = screen.format == Format::Csv;
+    let title = |it: &&str| {
+        if is_csv { (*it).to_owned() } else { it.trim_end_matches("_id").to_uppercase() }
+    };
+    let titles = screen.header.then(|| Vec::from_iter(header.iter().map(title)));
+    let mut widths = vec![0; header.len()];
+    for line in titles.clone().into_iter().chain(lines()).take_while(|_| !is_csv) {
+        widths.iter_mut().zip(line).for_each(|(width, it)| *width = it.chars().count().max(*width));
+    }
+    let draw = |line: Vec<String>| {
+        let cells = line.iter().map(|it| it.replace('\n', "\\n")).zip(&widths).zip(header);
+        let cells = cells.map(|((it, width), name)| {
+            if *name == "step" { format!("{it:>width$}") } else { format!("{it:width$}") }
+        });
+        format!("{}\n", Vec::from_iter(cells).join("  ").trim_end())
+    };
+    let mut rest = titles.into_iter().chain(lines()).peekable();
+    while rest.peek().is_some() {
+        let chunk = rest.by_ref().take(CHUNK);
+        screen.print(&if is_csv { csv::from_rows(chunk) } else { chunk.map(draw).collect() })?;
+    }
+    Ok(())
 }
 
-fn warn(tasks: &[TaskCurves], key: Option<&str>, screen: &mut Screen<'_>) {
+fn lines<'a>(
+    task: &'a TaskCurves,
+    curve: &'a Curve,
+    view: &'a View,
+    has_attempts: bool,
+) -> impl Iterator<Item = Vec<String>> + 'a {
+    let line = move |point: &Point, at: Option<usize>| {
+        let mut line = vec![
+            task.task_id.clone(),
+            curve.name.clone(),
+            curve.axis.clone(),
+            text(point.step),
+            text(point.value),
+        ];
+        let smoothed = curve.smoothed.as_ref().zip(at).map(|(all, at)| text(all[at]));
+        line.extend(view.smooth.map(|_| smoothed.unwrap_or_default()));
+        if has_attempts {
+            line.extend([
+                task.attempts.get(point.origin as usize).cloned().unwrap_or_default(),
+                at.is_none().to_string(),
+            ]);
+        }
+        line
+    };
+    let abandoned =
+        curve.abandoned.iter().filter(move |_| has_attempts).map(move |it| line(it, None));
+    curve.points.iter().enumerate().map(move |(at, it)| line(it, Some(at))).chain(abandoned)
+}
+
+fn warn(tasks: &[TaskCurves], view: &View, shows_abandoned: bool, screen: &mut Screen<'_>) {
     let errors =
         Vec::from_iter(tasks.iter().filter_map(|it| Some((&it.task_id, it.error.as_ref()?))));
     screen.warn(errors.iter().take(MAX_WARNINGS).map(|(task, it)| format!("task {task}: {it}")));
@@ -75,30 +132,27 @@ fn warn(tasks: &[TaskCurves], key: Option<&str>, screen: &mut Screen<'_>) {
             counted(errors.len(), "task")
         )]);
     }
-    let mut curves = tasks.iter().flat_map(|it| &it.curves).peekable();
-    if curves.peek().is_none() {
-        let name = key.map(|it| format!(" named `{it}`")).unwrap_or_default();
+    let curves = || tasks.iter().flat_map(|it| &it.curves);
+    if curves().any(|it| it.thinned) {
+        let way = if view.all_points {
+            "`drigs cp` fetches the log itself"
+        } else {
+            "--key NAME --all-points reads all"
+        };
         screen.note(format!(
-            "no task has a curve{name}; a curve needs two lines in $DRIGS_RESULTS_FILE; see `drigs results -h`"
+            "long curves are thinned; they keep their first, last, lowest and highest values; {way}"
         ));
-    } else if curves.any(|it| it.thinned) {
-        screen.note(
-            "long curves are thinned; they keep their first, last, lowest and highest values",
-        );
     }
-}
-
-fn table(rows: &[Row<'_>], screen: &Screen<'_>) -> String {
-    Table::new(rows)
-        .column("TASK", |(task, ..)| *task)
-        .column("NAME", |(_, curve, _)| curve.name.replace('\n', "\\n"))
-        .column("AXIS", |(_, curve, _)| curve.axis.as_str())
-        .column(">STEP", |(_, curve, at)| text(curve.steps[*at]))
-        .column("VALUE", |(_, curve, at)| text(curve.values[*at]))
-        .draw(screen)
-}
-
-/// Returns the shortest text that reads back as `number`.
-pub fn text(number: f64) -> String {
-    format!("{number:?}").trim_end_matches(".0").to_owned()
+    if !shows_abandoned && curves().any(|it| !it.abandoned.is_empty()) {
+        screen.note("points that a rollback has abandoned are left out; --attempts shows them");
+    }
+    if let Some((axis, other)) =
+        view.axis.as_ref().and_then(|axis| Some((axis, curves().find(|it| it.axis != *axis)?)))
+    {
+        screen.note(format!(
+            "curves without the step `{axis}` keep their own; the curve `{}` has: {}",
+            other.name,
+            other.axes().join(", ")
+        ));
+    }
 }

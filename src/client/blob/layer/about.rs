@@ -47,6 +47,9 @@ pub struct Origin {
     pub inputs: Vec<String>,
     /// The worker's record of how much of each log the attempts before this one had written.
     pub log_history: String,
+    /// The last values of the attempt that has left the files.
+    #[serde(skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub results: std::collections::BTreeMap<String, String>,
     /// The hash of the job's `--setup` command.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub setup: Option<String>,

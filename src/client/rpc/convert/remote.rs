@@ -12,7 +12,7 @@ use drigs_core::model::{
 message!(Remote <=> Remote in "remote." {
     files, artifacts, inputs, checkpoint_sync, secrets, ports, service, interactive,
     optional_artifacts, resume, discard_output, resumable, resume_output, file_times, results,
-    no_device_filter,
+    no_device_filter, results_patterns,
 });
 message!(ResumeOutput <=> ResumeOutput { attempt, prefers_upload, from_snapshot });
 message!(Resume <=> Resume { job, task });

@@ -6,7 +6,7 @@ use crate::api::{UpdateRequest, Updated};
 use crate::rpc::proto;
 use drigs_core::model::{
     Condition, Constraints, Dependencies, IdempotencyKey, JobUpdate, QueueLimits, ResourceUpdate,
-    Sweep, UserName, WorkerName,
+    ResultsSource, Sweep, UserName, WorkerName,
 };
 
 message!(Constraints <=> Constraints in "constraints." { conditions, exclude });
@@ -27,8 +27,9 @@ message!(QueueLimits <=> QueueLimits in "limits." {
     max_time: max_time_ms,
 });
 
+message!(ResultsSource <=> ResultsSource { path, patterns });
 message!(JobUpdate <=> JobUpdate in "update." {
-    priority, max_running, exclude, queue, dependencies, resources, name, comment, artifacts, resumable,
+    priority, max_running, exclude, queue, dependencies, resources, name, comment, artifacts, resumable, results,
     time_limit: time_limit_ms,
     begin: begin_ms,
 });

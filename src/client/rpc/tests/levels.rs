@@ -112,6 +112,6 @@ fn no_field_is_added_to_a_released_level() {
         assert!(level.parse().unwrap_or(0) <= FEATURE_LEVEL, "{names}");
         *counts.entry(level).or_default() += names.split_whitespace().count() - 1;
     }
-    expect![[r#"{"33": 3, "34": 2, "35": 1, "36": 1, "base": 571, "hint": 2}"#]]
+    expect![[r#"{"33": 3, "34": 2, "35": 1, "36": 6, "base": 571, "hint": 2}"#]]
         .assert_eq(&format!("{counts:?}"));
 }

@@ -24,7 +24,10 @@ pub fn list(state: &State, filter: &BlobFilter) -> Result<BlobPage, ApiError> {
     };
     let kinds = BlobKind::ALL.into_iter().filter(|it| kind.is_none_or(|kind| kind == *it));
     let uploads = kinds.flat_map(of_kind).filter(|(key, _)| {
-        !key.is_part() && !key.is_output_copy() && **key != BlobKey::file_times(job)
+        !key.is_part()
+            && !key.is_named_results()
+            && !key.is_output_copy()
+            && **key != BlobKey::file_times(job)
     });
     let mut found = uploads.map(|(key, blob)| BlobView { key: *key, blob: blob.clone() });
     let blobs: Vec<BlobView> =

@@ -1,7 +1,12 @@
 //! Validates and proposes job updates and the deletion of queues.
 
+use std::sync::Arc;
+
 use crate::calls::replica::{Replica, invalid};
+use crate::{history::runs, output_files::OutputFiles};
+use drigs_client::api::results::Patterns;
 use drigs_client::api::{ApiError, ErrorKind, UpdateRequest, Updated};
+use drigs_core::model::JobUpdate;
 use drigs_core::model::{Attempt, JobSpec, Part, QueueName, WorkerName, check_queue, is_default};
 use drigs_core::scheduler;
 use drigs_core::state::{Command, Rejection, State};
@@ -9,10 +14,40 @@ use drigs_core::state::{Command, Rejection, State};
 /// Maximum number of unknown worker names that a warning lists.
 const MAX_NAMES: usize = 5;
 
+/// A new source of results also applies to the attempts that have started, and so to a finished job.
 pub(super) async fn update_job(
     replica: &Replica,
-    request: UpdateRequest,
+    files: Option<&Arc<OutputFiles>>,
+    mut request: UpdateRequest,
 ) -> Result<Updated, ApiError> {
+    let Some(source) = &mut request.update.results else {
+        return update_spec(replica, request).await;
+    };
+    let (id, job) = (request.job, runs::job(&replica.raft, request.job).await?);
+    if let Some((dir, path)) =
+        job.spec.subdirectory().zip(source.path.as_mut()).filter(|it| !it.1.starts_with(['/', '$']))
+    {
+        *path = format!("{dir}/{path}");
+    }
+    let (source, files) = (source.clone(), files.ok_or_else(drigs_client::api::blob::unsupported)?);
+    Patterns::new(&source.patterns).map_err(invalid)?;
+    let only_source = JobUpdate { results: Some(source.clone()), ..JobUpdate::default() };
+    only_source.apply_to(&job.spec).and_then(|it| it.check()).map_err(invalid)?;
+    let is_only_change = request.update == only_source;
+    let updated = match job.is_finished() && is_only_change {
+        true => Updated { warnings: Vec::new() },
+        false => match update_spec(replica, request).await {
+            Err(_) if is_only_change && runs::job(&replica.raft, id).await?.is_finished() => {
+                Updated { warnings: Vec::new() }
+            }
+            updated => updated?,
+        },
+    };
+    files.results.name(id, source).await?;
+    Ok(updated)
+}
+
+async fn update_spec(replica: &Replica, request: UpdateRequest) -> Result<Updated, ApiError> {
     let UpdateRequest { job: id, update, by, key } = request;
     if is_default(&update) {
         return Err(invalid("nothing to update: give at least one new setting"));

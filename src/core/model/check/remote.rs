@@ -43,6 +43,14 @@ impl JobSpec {
         check_list("artifacts", &remote.artifacts, MAX_ENTRIES)?;
         remote.artifacts.iter().try_for_each(|path| check_relative_path("artifacts", path))?;
         remote.results.iter().try_for_each(|path| self.check_results(path))?;
+        if remote.results_patterns.len() > 32
+            || remote.results_patterns.iter().any(|it| it.len() > 1000)
+        {
+            return invalid(
+                "results_patterns",
+                "give at most 32 patterns, each of at most 1,000 bytes",
+            );
+        }
         check_list("inputs", &remote.inputs, MAX_ENTRIES)?;
         remote.inputs.iter().try_for_each(check_input)?;
         check_list("secrets", &remote.secrets, Secret::MAX_PER_USER)?;

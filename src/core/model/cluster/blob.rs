@@ -306,6 +306,16 @@ impl BlobKey {
         self.kind == BlobKind::Output && self.attempt == 0
     }
 
+    /// Returns the key of an attempt's results from a source that was named after its start. They count as a log. Attempt 0 of the first
+    /// task has only that source.
+    pub fn named_results(attempt: AttemptId) -> BlobKey {
+        BlobKey::new(BlobKind::Log, attempt, u32::MAX)
+    }
+
+    pub fn is_named_results(&self) -> bool {
+        *self == BlobKey::named_results(self.attempt_id())
+    }
+
     pub fn attempt_id(&self) -> AttemptId {
         AttemptId { task: TaskId { job: self.job, index: self.task }, number: self.attempt }
     }

@@ -56,6 +56,9 @@ pub struct Remote {
     /// Whether the job may open the device files of the worker's other GPUs, as NVIDIA's video libraries do.
     #[serde(default, skip_serializing_if = "is_default")]
     pub no_device_filter: bool,
+    /// Regular expressions that find values in the lines of `results`, or else of the task's output.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub results_patterns: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -179,6 +182,7 @@ pub(crate) static EMPTY: Remote = Remote {
     file_times: None,
     results: None,
     no_device_filter: false,
+    results_patterns: Vec::new(),
 };
 
 impl Remote {

@@ -506,7 +506,8 @@ impl JobSpec {
             || self.subdirectory().is_some()
             || self.relays("stdin")
             || self.relays("stdout")
-            || self.remote().no_device_filter;
+            || self.remote().no_device_filter
+            || !self.remote().results_patterns.is_empty();
         self.required_capabilities()
             | if is_like_shell { Capabilities::SHELL } else { Capabilities::NONE }
             | if has_private_port { Capabilities::PRIVATE_PORTS } else { Capabilities::NONE }

@@ -113,6 +113,11 @@ fn substitute_word(word: &str, values: &BTreeMap<String, String>, inserted: &mut
     result
 }
 
+/// Returns a wildcard pattern that matches only `text`.
+pub fn escape_glob(text: &str) -> String {
+    text.replace('[', "[[]").replace('*', "[*]").replace('?', "[?]")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

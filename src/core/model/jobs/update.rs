@@ -44,6 +44,25 @@ pub struct JobUpdate {
     pub artifacts: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub resumable: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub results: Option<ResultsSource>,
+}
+
+/// A job's `--results` and `--results-pattern`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ResultsSource {
+    pub path: Option<String>,
+    pub patterns: Vec<String>,
+}
+
+impl ResultsSource {
+    pub fn of(spec: &JobSpec) -> ResultsSource {
+        ResultsSource {
+            path: spec.remote().results.clone(),
+            patterns: spec.remote().results_patterns.clone(),
+        }
+    }
 }
 
 /// New values for parts of a job's resource request. `None` keeps a value.
@@ -129,6 +148,9 @@ impl JobUpdate {
         }
         if self.resumable && !old.remote().resumable {
             make_resumable(&mut spec)?;
+        }
+        if let Some(ResultsSource { path, patterns }) = self.results.clone() {
+            (spec.remote_mut().results, spec.remote_mut().results_patterns) = (path, patterns);
         }
         self.describe(&mut spec);
         update_world_size(old, &mut spec);

@@ -53,7 +53,8 @@ impl Capabilities {
     pub const PRIVATE_PORTS: Self = Self(1_048_576);
     /// The worker reads and writes job files as layers, and a running attempt can become resumable. The floor's workers lack it.
     pub const LAYERS: Self = Self(2_097_152);
-    /// The worker runs jobs in empty directories and subdirectories, and without the device filter. It relays their standard streams.
+    /// The worker runs jobs in empty directories and subdirectories, and without the device filter. It relays their standard streams,
+    /// and reads results by patterns and after the fact.
     /// The floor's workers lack it.
     pub const SHELL: Self = Self(4_194_304);
     /// The worker can show a job's directory at its [project path](crate::model::JobSpec::project_path). No job needs that.

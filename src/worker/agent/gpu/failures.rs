@@ -20,6 +20,7 @@ struct Failure {
     /// Whether the job's output has an error that a lack of VRAM could cause.
     may_lack_vram: bool,
     since: BootTime,
+    is_announced: bool,
 }
 
 const VRAM_TAKEN: &str = "other processes used VRAM that was allocated to the job";
@@ -52,8 +53,26 @@ impl PendingFailures {
             return Some(outcome);
         }
         let may_lack_vram = exit.shows(Symptom::MaybeVram);
-        self.0.push(Failure { tenant, outcome, may_lack_vram, since: BootTime::now() });
+        self.0.push(Failure {
+            tenant,
+            outcome,
+            may_lack_vram,
+            since: BootTime::now(),
+            is_announced: false,
+        });
         None
+    }
+
+    /// Returns each attempt once whose result waits for a late driver.
+    pub fn take_delayed(&mut self, snapshot: &GpuSnapshot) -> Vec<AttemptId> {
+        let is_late = |it: &&mut Failure| {
+            it.tenant.gpus.iter().any(|it| snapshot.delays.contains_key(&it.gpu))
+        };
+        let late = self.0.iter_mut().filter(is_late);
+        late.filter_map(|it| {
+            (!std::mem::replace(&mut it.is_announced, true)).then_some(it.tenant.attempt)
+        })
+        .collect()
     }
 
     pub fn contains(&self, attempt: AttemptId) -> bool {
@@ -61,13 +80,14 @@ impl PendingFailures {
     }
 
     /// Returns the results of failed attempts that were held back for a GPU diagnosis, once the cause is known or the wait has
-    /// timed out. Each result is returned only once.
+    /// timed out. Each result is returned only once. An attempt that `is_urgent` does not wait for a late driver.
     pub fn diagnose(
         &mut self,
         snapshot: &GpuSnapshot,
         history: &FaultHistory,
         checks: &Checks,
         releases: &Releases,
+        is_urgent: &dyn Fn(AttemptId) -> bool,
     ) -> Vec<(AttemptId, Ending)> {
         let is_ready = |failure: &mut Failure| {
             // The job's own VRAM must be gone, or it could be taken for that of others.
@@ -78,7 +98,10 @@ impl PendingFailures {
                     && !checks.is_pending(gpu)
                     && (!lacked_vram || releases.is_settled(gpu))
             };
+            let is_late =
+                failure.tenant.gpus.iter().any(|it| snapshot.delays.contains_key(&it.gpu));
             failure.tenant.gpus.iter().all(is_known)
+                || is_late && is_urgent(failure.tenant.attempt)
                 || Fault::current(&failure.tenant, snapshot).next().is_some()
                 || BootTime::now().since(failure.since) > MAX_DELAY
         };
@@ -180,9 +203,13 @@ mod tests {
                 ..GpuSnapshot::default()
             };
             history.record(&tenants, &snapshot);
-            for (_, outcome) in
-                failures.diagnose(&snapshot, &history, &Checks::default(), &Releases::default())
-            {
+            for (_, outcome) in failures.diagnose(
+                &snapshot,
+                &history,
+                &Checks::default(),
+                &Releases::default(),
+                &|_| false,
+            ) {
                 let blame = if outcome.blameless { ", blameless" } else { "" };
                 output += &format!(" -> {}{blame}\n", outcome.reason);
             }

@@ -43,12 +43,17 @@ use crate::data::attempt_dir::Exit;
 use crate::system::account::{Account, RunAs};
 use crate::system::clock::BootTime;
 use crate::system::gpu::{
-    GpuSnapshot, delay::Delay, device_groups, fake::Fake, nvml, simulated::Simulated,
+    GpuSnapshot,
+    delay::{Cause, Delay},
+    device_groups,
+    fake::Fake,
+    nvml,
+    simulated::Simulated,
     snapshot::Owner,
 };
 use drigs_core::model::{
     AttemptId, CudaVersion, Ending, Gpu, GpuGrant, GpuHealth, GpuRules, GpuUsage, GpuUuid, Millis,
-    Problem, VramGuard,
+    Problem, ProblemKind, VramGuard,
 };
 
 /// The source of a worker's GPUs.
@@ -275,7 +280,19 @@ impl Gpus {
     }
 
     pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> + use<> {
-        self.checks.problem().into_iter().chain(self.policy.problem(&self.snapshot.borrow().gpus))
+        let snapshot = self.snapshot.borrow();
+        let unknown = snapshot
+            .trouble
+            .as_ref()
+            .filter(|it| snapshot.gpus.is_empty() && *it == Cause::Starting.describe());
+        let unknown = unknown.map(|it| {
+            Problem::new(
+                ProblemKind::Gpu,
+                format!("the worker's GPUs are not known yet: {it}"),
+                "wait; GPU jobs stay in the queue",
+            )
+        });
+        self.checks.problem().into_iter().chain(self.policy.problem(&snapshot.gpus)).chain(unknown)
     }
 
     /// Returns the GPUs to offer to the scheduler. `held` lists the GPUs that this worker's attempts are using. If a card's MIG
@@ -369,8 +386,18 @@ impl Gpus {
 
     /// Returns the outcomes of failed attempts that are now ready to report. A failure is held back until a poll of the GPU driver
     /// can show whether a GPU fault caused it.
-    pub fn take_outcomes(&mut self) -> Vec<(AttemptId, Ending)> {
-        self.failures.diagnose(&self.now(), &self.history, &self.checks, &self.releases)
+    /// Neither an attempt that `is_stopped` nor maintenance waits for a late driver.
+    pub fn take_outcomes(
+        &mut self,
+        is_stopped: &dyn Fn(AttemptId) -> bool,
+    ) -> Vec<(AttemptId, Ending)> {
+        let is_urgent = |attempt| self.policy.maintenance || is_stopped(attempt);
+        self.failures.diagnose(&self.now(), &self.history, &self.checks, &self.releases, &is_urgent)
+    }
+
+    /// See [`PendingFailures::take_delayed`].
+    pub fn take_delayed(&mut self) -> Vec<AttemptId> {
+        self.failures.take_delayed(&self.snapshot.borrow())
     }
 }
 

@@ -302,6 +302,7 @@ impl LaunchBuilder {
 
     /// Restricts the job to its own GPUs where possible, which changes their indices inside the job. Returns whether the job has
     /// GPUs, and cannot open others.
+    #[expect(clippy::result_large_err, reason = "it runs once for each attempt")]
     fn isolate(
         &self,
         work: &mut Work,

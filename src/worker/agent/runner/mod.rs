@@ -543,7 +543,11 @@ impl Runner {
     /// GPU job's failure is held back until the next poll of the GPU driver, which shows whether a GPU fault caused it.
     pub async fn collect_gpu_outcomes(&mut self) {
         self.update_gpus();
-        for (attempt, outcome) in self.gpus.take_outcomes() {
+        for attempt in self.gpus.take_delayed() {
+            self.append_notice(attempt, "the command has failed; its result waits for the GPU's driver, for up to two minutes");
+        }
+        let is_stopped = |id| self.attempts.assignment(id).is_none_or(|it| it.stop.is_some());
+        for (attempt, outcome) in self.gpus.take_outcomes(&is_stopped) {
             self.on_diagnosis(attempt, outcome).await;
         }
         self.start_waiting().await;

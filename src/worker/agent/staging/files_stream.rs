@@ -10,7 +10,7 @@ use super::{
     plan::Plan,
     user::{self, WorkingDir, io_error},
 };
-use crate::data::attempt_dir::{AttemptDir, DataDir};
+use crate::data::attempt_dir::{AttemptDir, DataDir, Launch};
 use crate::system::{account::Account, env::JOB_USER};
 use drigs_client::api::{ApiError, stream::Duplex};
 use drigs_client::blob;
@@ -73,11 +73,21 @@ impl Location {
         Ok(blob::on_thread(send).await?)
     }
 
-    fn read(
+    /// Like [`find`](Self::find), but returns the attempt's own directory, which may have lost its files.
+    pub fn attempt_dir(
+        data_dir: &DataDir,
+        id: (AttemptId, u32),
+        owner: Option<&str>,
+    ) -> blob::Result<AttemptDir> {
+        let read = || Location::records(data_dir, id, owner);
+        Ok(read().or_else(|_| read())?.0)
+    }
+
+    fn records(
         data_dir: &DataDir,
         (id, node): (AttemptId, u32),
         owner: Option<&str>,
-    ) -> blob::Result<Location> {
+    ) -> blob::Result<(AttemptDir, Option<Plan>, Launch)> {
         let gone = || {
             blob::Error::NotFound(format!("the worker no longer has the directory of attempt {id}"))
         };
@@ -90,6 +100,15 @@ impl Location {
         {
             return Err(gone());
         }
+        Ok((dir, plan, launch))
+    }
+
+    fn read(
+        data_dir: &DataDir,
+        (id, node): (AttemptId, u32),
+        owner: Option<&str>,
+    ) -> blob::Result<Location> {
+        let (dir, plan, launch) = Location::records(data_dir, (id, node), owner)?;
         let gang = plan.clone().filter(|it| it.is_coordinated && it.has_results());
         let gang = gang.map(|it| LiveCopy::read(&dir, it).map(Box::new)).transpose();
         let gang = gang.map_err(io_error("read", dir.path()))?;

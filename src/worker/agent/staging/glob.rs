@@ -61,11 +61,6 @@ fn add_matches(
     Ok(())
 }
 
-/// Returns a pattern that matches only `text`.
-pub fn escape(text: &str) -> String {
-    text.replace('[', "[[]").replace('*', "[*]").replace('?', "[?]")
-}
-
 fn has_wildcard(text: &OsStr) -> bool {
     text.as_bytes().iter().any(|byte| b"*?[".contains(byte))
 }

@@ -294,7 +294,9 @@ impl Plan {
 pub fn artifacts_of(Assignment { spec, attempt, .. }: &Assignment) -> Vec<String> {
     let all = spec.remote().artifacts.iter();
     match &spec.sweep {
-        Some(sweep) => all.map(|it| sweep.path(it, attempt.task.index, glob::escape)).collect(),
+        Some(sweep) => all
+            .map(|it| sweep.path(it, attempt.task.index, drigs_core::model::escape_glob))
+            .collect(),
         None => all.cloned().collect(),
     }
 }
@@ -305,10 +307,13 @@ pub fn logs_of(Assignment { spec, attempt, .. }: &Assignment, plan: Option<&Plan
     let has_default_dir = spec.checkpoint.as_ref().is_some_and(|it| it.dir.is_none());
     LogSettings {
         named: remote.results.as_ref().map(|it| match &spec.sweep {
-            Some(sweep) => sweep.path(it, attempt.task.index, glob::escape),
+            Some(sweep) => sweep.path(it, attempt.task.index, drigs_core::model::escape_glob),
             None => it.clone(),
         }),
+        patterns: remote.results_patterns.clone(),
         continues: attempt.number > 1 || remote.resume.is_some(),
+        resumes: remote.resume.is_some()
+            || attempt.number > 1 && (spec.checkpoint.is_some() || remote.resumable),
         owns_checkpoint_dir: remote.checkpoint_sync && has_default_dir,
         working_dir: plan.filter(|_| spec.uses_container()).and_then(|it| it.working_dir.clone()),
     }

@@ -8,6 +8,8 @@ use super::{exec, stdio::Stdio};
 use crate::agent::staging::{OutputService, files_stream::Location};
 use crate::data::attempt_dir::{AttemptDir, DataDir};
 use crate::shim::port;
+use crate::shim::results::reread;
+use drigs_client::api::output_files::ReadRequest;
 use drigs_client::api::{
     ApiError, ErrorKind,
     output_files::WorkerRequest,
@@ -23,6 +25,7 @@ pub enum Target {
     Stdio(Stdio),
     Files(Location, String),
     Output(AttemptId, Location, WorkerRequest),
+    Results(AttemptDir, ReadRequest),
 }
 
 /// Limits the threads that connect to ports, so that a burst of connections leaves threads for starting and stopping jobs.
@@ -59,6 +62,11 @@ impl Target {
             Target::Exec(dir) => Box::pin(exec::serve(dir, stream)).await,
             Target::Stdio(stdio) => Box::pin(stdio.serve(stream)).await,
             Target::Files(location, path) => Box::pin(location.serve(path, stream)).await,
+            Target::Results(dir, request) => {
+                let failed = |error| ApiError::new(ErrorKind::Internal, format!("{error}"));
+                let reading = Box::pin(reread::run(dir.path(), &request)).await.map_err(failed)?;
+                stream.send(reading.into()).await
+            }
             Target::Output(attempt, location, request) => {
                 Box::pin(output.clone().serve(attempt, location, request, stream)).await
             }
@@ -76,6 +84,12 @@ impl Target {
         }
         if request.target == StreamTarget::Stdio {
             return Stdio::open(data_dir, id, owner).map(Target::Stdio);
+        }
+        if let StreamTarget::Output(WorkerRequest::ReadResults(request)) = request.target {
+            return Ok(Target::Results(
+                Location::attempt_dir(data_dir, (id, node), owner)?,
+                request,
+            ));
         }
         if let StreamTarget::Output(request) = request.target {
             return Ok(Target::Output(id, Location::find(data_dir, (id, node), owner)?, request));

@@ -85,6 +85,14 @@ impl GivenFiles {
         given
     }
 
+    /// Returns the paths of the files of the upload and the inputs.
+    pub fn paths(&self) -> impl Iterator<Item = &Path> {
+        self.entries
+            .iter()
+            .filter(|it| it.flags & (RESTORED | DIRECTORY) == 0)
+            .map(|it| it.path.as_path())
+    }
+
     pub fn into_restored(self) -> BTreeSet<PathBuf> {
         self.restored
     }

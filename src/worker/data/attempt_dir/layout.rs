@@ -5,6 +5,7 @@ use std::{
     io::{self, ErrorKind, Write},
     os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     path::{Path, PathBuf},
+    time::SystemTime,
 };
 
 use serde::{Serialize, de::DeserializeOwned};
@@ -179,7 +180,15 @@ impl AttemptDir {
         let mut prepared = self.prepared()?;
         let exported = std::mem::take(&mut prepared.launch.scratch.exported);
         prepared.launch.env.retain(|name, _| !exported.contains(name));
-        if exported.is_empty() { Ok(()) } else { self.write_record("launch.json", &prepared) }
+        if exported.is_empty() {
+            return Ok(());
+        }
+        self.replace("launch.json", &prepared, Some(self.prepared_at()?)).map(drop)
+    }
+
+    /// Returns when the attempt's files were in place, by the clock that dates them.
+    pub(crate) fn prepared_at(&self) -> io::Result<SystemTime> {
+        self.path.join("launch.json").metadata()?.modified()
     }
 
     /// Takes exclusive ownership of the attempt by creating its claim file, `shim.json`. Returns the open file, or `None` if
@@ -218,7 +227,7 @@ impl AttemptDir {
 
     /// Replaces the JSON file `name` in the attempt's directory, without syncing it to disk.
     pub(crate) fn write_record(&self, name: &str, record: &impl Serialize) -> io::Result<()> {
-        self.replace(name, record).map(drop)
+        self.replace(name, record, None).map(drop)
     }
 
     /// Reads the JSON file `name` in the attempt's directory. An incomplete file counts as missing.
@@ -229,7 +238,7 @@ impl AttemptDir {
     /// Writes a request to stop the attempt to `intent.json`. On a full disk, appends the request to the existing file `shim.json`
     /// instead, whose disk block is already allocated.
     pub fn write_intent(&self, intent: &Intent) -> io::Result<()> {
-        match self.replace("intent.json", intent) {
+        match self.replace("intent.json", intent, None) {
             Err(error) if is_full(&error) => self.append_to_claim(intent).map(drop),
             written => written.map(drop),
         }
@@ -279,7 +288,7 @@ impl AttemptDir {
     /// block.
     pub fn publish_exit(&self, exit: &Exit) -> io::Result<Unsynced> {
         let directory = File::open(&self.path)?;
-        let file = match self.replace("exit.json", exit) {
+        let file = match self.replace("exit.json", exit, None) {
             Err(error) if is_full(&error) && exit.is_final() => {
                 self.append_to_claim(&Exit { tail: None, results: None, ..exit.clone() })?
             }
@@ -390,11 +399,17 @@ impl AttemptDir {
         Ok(exit)
     }
 
-    fn replace(&self, name: &str, value: &impl Serialize) -> io::Result<File> {
+    fn replace(
+        &self,
+        name: &str,
+        value: &impl Serialize,
+        time: Option<SystemTime>,
+    ) -> io::Result<File> {
         let temp = self.path.join(format!("{name}.{}", std::process::id()));
         let write = || {
             let mut file = create_private(&temp)?;
             file.write_all(&to_json(value))?;
+            time.map_or(Ok(()), |it| file.set_modified(it))?;
             fs::rename(&temp, self.path.join(name))?;
             Ok(file)
         };

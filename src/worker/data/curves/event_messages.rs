@@ -2,6 +2,8 @@
 //!
 //! A nested message that is declared as bytes is decoded only when it is needed, which bounds the memory for one event.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use half::{bf16, f16};
 use prost::Message;
@@ -54,6 +56,32 @@ pub struct Metadata {
 pub struct PluginData {
     #[prost(bytes = "bytes", optional, tag = "1")]
     pub plugin_name: Option<Bytes>,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub content: Bytes,
+}
+
+/// The content of the plugin `hparams`, from TensorBoard's `plugin_data.proto`.
+#[derive(Message)]
+pub struct Hparams {
+    #[prost(message, optional, tag = "3")]
+    pub session_start: Option<SessionStart>,
+}
+
+#[derive(Message)]
+pub struct SessionStart {
+    #[prost(btree_map = "string, message", tag = "1")]
+    pub settings: BTreeMap<String, Setting>,
+}
+
+/// A `google.protobuf.Value`.
+#[derive(PartialEq, Message)]
+pub struct Setting {
+    #[prost(double, optional, tag = "2")]
+    pub number: Option<f64>,
+    #[prost(string, optional, tag = "3")]
+    pub text: Option<String>,
+    #[prost(bool, optional, tag = "4")]
+    pub switch: Option<bool>,
 }
 
 #[derive(Message)]

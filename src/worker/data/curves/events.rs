@@ -30,6 +30,8 @@ pub struct Event {
     pub time: f64,
     pub step: i64,
     pub scalars: Vec<(String, f64)>,
+    /// The names and texts that `add_hparams` has logged.
+    pub settings: Vec<(String, String)>,
     pub is_restart: bool,
 }
 
@@ -99,11 +101,12 @@ impl<'a> Reader<'a> {
     fn event(&mut self, message: Bytes) -> Option<Event> {
         let messages::Event { wall_time, step, summary, session_log } =
             messages::Event::decode(message).ok()?;
-        let mut scalars = Vec::new();
+        let (mut scalars, mut settings) = (Vec::new(), Vec::new());
         for value in summary.unwrap_or_default().values {
             let messages::Value { tag, simple_value, tensor, metadata } =
                 messages::Value::decode(value).ok()?;
             let tag = String::from_utf8_lossy(&tag[..tag.len().min(MAX_TAG_BYTES)]).into_owned();
+            settings.extend(metadata.as_ref().and_then(settings_of).unwrap_or_default());
             let number = match tensor {
                 None => simple_value.map(f64::from),
                 Some(tensor) if self.is_scalar(&tag, metadata) => {
@@ -117,7 +120,7 @@ impl<'a> Reader<'a> {
             }
         }
         let is_restart = session_log.is_some_and(|it| it.status == SESSION_START);
-        Some(Event { time: wall_time, step, scalars, is_restart })
+        Some(Event { time: wall_time, step, scalars, settings, is_restart })
     }
 
     /// Whether the tensor of `tag` belongs to the scalar plugin.
@@ -140,4 +143,16 @@ impl<'a> Reader<'a> {
         let wanted = (start - offset) as usize..(end - offset) as usize;
         Ok(bytes.slice_ref(bytes.get(wanted).ok_or(io::ErrorKind::UnexpectedEof)?))
     }
+}
+
+fn settings_of(metadata: &messages::Metadata) -> Option<Vec<(String, String)>> {
+    let plugin =
+        metadata.plugin_data.as_ref().filter(|it| it.plugin_name.as_deref() == Some(b"hparams"))?;
+    let all = messages::Hparams::decode(plugin.content.clone()).ok()?.session_start?.settings;
+    let text = |it: messages::Setting| {
+        it.text
+            .or(it.number.map(drigs_client::api::results::text))
+            .or(it.switch.map(|it| it.to_string()))
+    };
+    Some(all.into_iter().take(MAX_NAMES).filter_map(|(name, it)| Some((name, text(it)?))).collect())
 }

@@ -10,11 +10,17 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::source::Source;
+use super::{log::GIVEN, source::Source};
 use crate::data::{attempt_dir::AttemptDir, results};
+use drigs_core::model::Collect as _;
 
 /// The name of the record. It lies beside the results file.
 pub const FILE: &str = "log-history.json";
+/// Name of the file with the [`Marks`] of the uploaded files that may be logs, for a log that is named later.
+pub const GIVEN_FILE: &str = "given-logs.json";
+/// Name of the file with the last values of the attempt that this one continues.
+pub const VALUES_FILE: &str = "earlier-results.json";
+const MAX_LIKELY_LOGS: usize = 200;
 const MAX_FILE_BYTES: u64 = 8 << 20;
 /// Number of bytes at each end of a marked part that are compared.
 const COMPARED_BYTES: u64 = 4096;
@@ -81,14 +87,39 @@ impl History {
 
     /// Adds the logs that the attempt before this one has changed. Returns whether there are any.
     pub fn add(&mut self, mut found: Marks) -> bool {
-        found.retain(|name, mark| self.of(name).last().is_none_or(|(_, last)| last != mark));
+        found.retain(|name, mark| self.marks(name).last().is_none_or(|(_, last)| last != mark));
         let has_changed = !found.is_empty();
         self.0.extend(has_changed.then_some(found));
         has_changed
     }
 
-    /// Returns the ends of a log's earlier sections, each with the position of its attempt.
+    /// Returns the ends of a log's earlier sections, each with the position of its attempt, after that of its [`GIVEN`] part.
     pub fn of(&self, name: &str) -> Vec<(usize, Mark)> {
+        let given = self.marks(&given_name(name)).pop().map(|(_, mark)| (GIVEN, mark));
+        given.into_iter().chain(self.marks(name)).collect()
+    }
+
+    fn marks(&self, name: &str) -> Vec<(usize, Mark)> {
         self.0.iter().enumerate().filter_map(|(at, marks)| Some((at, *marks.get(name)?))).collect()
     }
+}
+
+/// Returns the name under which the end of a log's [`GIVEN`] part is recorded. No path has it.
+pub fn given_name(name: &str) -> String {
+    format!("\0{name}")
+}
+
+/// Returns the ends of the first of `paths` that may later be named as a log.
+pub fn mark_likely_logs<'a>(
+    paths: impl Iterator<Item = &'a Path>,
+    open: &dyn Fn(&Path) -> io::Result<fs::File>,
+) -> Marks {
+    const EXTENSIONS: [&str; 8] = ["csv", "tsv", "json", "jsonl", "ndjson", "log", "txt", "out"];
+    let is_likely =
+        |path: &&Path| path.extension().is_none_or(|own| EXTENSIONS.iter().any(|it| own == *it));
+    let mut likely = Vec::from_iter(paths.filter(is_likely));
+    likely.sort_by_key(|it| it.extension().is_none());
+    let mark =
+        |path: &Path| Some((path.to_str()?.to_owned(), Mark::at_end(&open(path).ok()?).ok()?));
+    likely.into_iter().take(MAX_LIKELY_LOGS).filter_map(mark).into_map()
 }

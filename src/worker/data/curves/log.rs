@@ -1,6 +1,7 @@
 //! Reads one [log](super) as it grows, in any of the formats.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     io,
     time::Instant,
@@ -14,10 +15,13 @@ use super::{
     table::Table,
 };
 use crate::data::results_format::{Values, decode, parse_document, parse_line};
+use drigs_client::api::results::{AXES, Patterns, number, text};
 use drigs_core::model::Collect as _;
 
 /// The position of this attempt among those that have written sections.
 pub const CURRENT: usize = usize::MAX;
+/// The position of what a log had before the job, such as uploaded lines. Its values are not the job's.
+pub const GIVEN: usize = usize::MAX - 1;
 /// The size of one read of text. A longer line is skipped.
 const MAX_LINE_BYTES: u64 = 64 << 10;
 const MAX_DOCUMENT_BYTES: u64 = 32 << 20;
@@ -39,6 +43,8 @@ enum Format {
     Events(BTreeSet<String>),
     Lines,
     Table(Table),
+    /// Text, with the steps that its lines have named so far.
+    Printed(Patterns, Values),
     /// One JSON value, which is read again whenever it changes.
     Document,
 }
@@ -58,7 +64,7 @@ pub struct Reading<'a> {
     pub mask: &'a dyn Fn(String) -> String,
     pub writer: Writer,
     pub deadline: Instant,
-    pub budget: Budget,
+    pub budget: Budget<'a>,
     /// Whether a later document has been read, which replaces all others.
     pub has_document: bool,
 }
@@ -68,7 +74,11 @@ pub struct Log {
     kind: Kind,
     /// The ends of the earlier attempts' sections, if the log has not been rewritten since.
     marks: Vec<(usize, Mark)>,
+    /// If set, a [`Kind::Named`] log is text in which these find the values.
+    patterns: Option<Patterns>,
     state: State,
+    /// The sections of the versions that the program has replaced.
+    replaced: BTreeMap<usize, Section>,
 }
 
 /// What has been read since the log was last rewritten.
@@ -93,7 +103,11 @@ struct State {
 
 impl Log {
     pub fn new(kind: Kind, marks: Vec<(usize, Mark)>) -> Log {
-        Log { kind, marks, state: State::default() }
+        Log { kind, marks, patterns: None, state: State::default(), replaced: BTreeMap::new() }
+    }
+
+    pub fn with_patterns(self, patterns: Option<Patterns>) -> Log {
+        Log { patterns, ..self }
     }
 
     /// Reads what is new, and returns whether it reached the end before the deadline.
@@ -101,6 +115,7 @@ impl Log {
         let whole = Mark::at_end(source)?;
         let is_continued = self.state.read.map(|it| it.holds(source)).transpose()?;
         if self.is_document() || is_continued != Some(true) {
+            self.keep_replaced();
             let Some(format) = self.detect(source, reading.writer)?.transpose() else {
                 self.state = State::default();
                 return Ok(true);
@@ -124,6 +139,7 @@ impl Log {
         }
         if !whole.holds(source)? {
             // The read may have mixed the old and the new contents.
+            self.keep_replaced();
             self.state = State::default();
             return Ok(false);
         }
@@ -135,8 +151,35 @@ impl Log {
         (self.state.sections, self.state.rows, self.state.obstacle) = Default::default();
     }
 
-    pub fn sections(&self) -> &BTreeMap<usize, Section> {
-        &self.state.sections
+    /// Returns each section with the position of its attempt. What a replaced version of the log had comes first.
+    pub fn sections(&self) -> impl Iterator<Item = (usize, Cow<'_, Section>)> {
+        let replaced = self.replaced.iter().map(|(attempt, section)| {
+            let mut section = section.clone();
+            self.state.sections.values().for_each(|it| section.drop_repeated(it));
+            (*attempt, Cow::Owned(section))
+        });
+        replaced
+            .chain(self.state.sections.iter().map(|(attempt, it)| (*attempt, Cow::Borrowed(it))))
+    }
+
+    /// Keeps the points of a version that is no longer in the file. A single row that this attempt replaces is a status, of which the
+    /// reads see only some, and a document has its whole history each time.
+    fn keep_replaced(&mut self) {
+        let has_history = self.state.rows > 1 || self.is_events();
+        if self.is_document() {
+            return;
+        }
+        for (attempt, section) in std::mem::take(&mut self.state.sections) {
+            if has_history || attempt != CURRENT {
+                self.replaced.values_mut().for_each(|it| it.drop_repeated(&section));
+                self.replaced.entry(attempt).or_default().extend(section);
+            }
+        }
+    }
+
+    /// Whether the log has had more than one row.
+    pub fn has_rows(&self) -> bool {
+        self.state.rows > 1 || !self.replaced.is_empty()
     }
 
     /// Returns the number of JSON objects or rows.
@@ -167,8 +210,9 @@ impl Log {
         self.state.obstacle.as_deref().or(self.state.skipped.as_deref())
     }
 
-    pub fn budget(&self) -> Budget {
-        self.state.sections.values().map(Section::budget).sum()
+    /// Returns its share of [`Budget::items`].
+    pub fn items(&self) -> usize {
+        self.state.sections.values().chain(self.replaced.values()).map(Section::items).sum()
     }
 
     /// Returns the format, or nothing if the log is still too short to tell.
@@ -177,6 +221,9 @@ impl Log {
         source: &dyn Source,
         writer: Writer,
     ) -> io::Result<Result<Option<Format>, &'static str>> {
+        if let (Kind::Named, Some(patterns)) = (self.kind, &self.patterns) {
+            return Ok(Ok(Some(Format::Printed(patterns.clone(), Values::new()))));
+        }
         let bytes = source.range(0, MAX_LINE_BYTES)?;
         let text = decode(&bytes);
         let text = text.trim_start();
@@ -222,6 +269,9 @@ impl State {
             let is_at_end = match &mut format {
                 Format::Events(tags) => self.read_events(&part, tags, reading),
                 Format::Table(table) => self.read_rows(&part, table, reading),
+                Format::Printed(patterns, steps) => {
+                    self.read_printed(&part, patterns, steps, reading)
+                }
                 Format::Lines | Format::Document => self.read_lines(&part, reading),
             };
             match is_at_end {
@@ -249,6 +299,7 @@ impl State {
         while self.offset < batch_end {
             let at = self.offset;
             match reader.record(at, part.end)? {
+                Record::Event(_, next) if part.attempt == GIVEN => self.offset = next,
                 Record::Event(event, next) => {
                     let (time, step) = (event.time, event.step as f64);
                     self.began_at.get_or_insert(time);
@@ -256,6 +307,10 @@ impl State {
                     if event.is_restart {
                         section.restart_at(time, step);
                     }
+                    let mask = reading.mask;
+                    section.settings.extend(
+                        event.settings.into_iter().map(|(name, it)| (mask(name), mask(it))),
+                    );
                     for (tag, value) in event.scalars {
                         section.add_scalar(
                             (reading.mask)(tag),
@@ -308,6 +363,52 @@ impl State {
             }
             self.lines += u64::from(text.ends_with('\n'));
         }
+        Ok(self.advance(length, bytes.len(), is_last))
+    }
+
+    /// A progress bar's carriage return ends a line too. A step counts until a later line names another.
+    fn read_printed(
+        &mut self,
+        part: &Part<'_>,
+        patterns: &Patterns,
+        steps: &mut Values,
+        reading: &mut Reading<'_>,
+    ) -> io::Result<bool> {
+        let (bytes, is_last) = self.next_text(part)?;
+        let is_break = |it: &u8| matches!(it, b'\n' | b'\r');
+        let ended = bytes.iter().rposition(is_break).map_or(0, |at| at + 1);
+        let length = if is_last && part.writer == Writer::Succeeded { bytes.len() } else { ended };
+        for line in
+            bytes[..length].split(is_break).map(decode).filter(|it| !it.starts_with("drigs: "))
+        {
+            // Programs pad numbers, as in `epoch 007`.
+            let plain = |it: String| match it.parse::<f64>() {
+                Ok(value) if number(&it).is_none() && value.is_finite() => text(value),
+                _ => it,
+            };
+            let values = patterns
+                .values(&line)
+                .into_iter()
+                .map(|(name, it)| (name, Some(plain(it))))
+                .into_map();
+            if !values.is_empty() {
+                steps.extend(
+                    values
+                        .iter()
+                        .filter(|it| AXES.contains(&it.0.as_str()))
+                        .map(|(name, it)| (name.clone(), it.clone())),
+                );
+                self.add_row(
+                    part.attempt,
+                    steps.clone().into_iter().chain(values).into_map(),
+                    reading,
+                );
+            }
+        }
+        if bytes.len() as u64 == MAX_LINE_BYTES && bytes.iter().all(|it| *it == 0) {
+            self.skipped.get_or_insert_with(|| String::from("has a gap, so values may be missing"));
+        }
+        self.lines += memchr::memchr_iter(b'\n', &bytes[..length]).count() as u64;
         Ok(self.advance(length, bytes.len(), is_last))
     }
 
@@ -384,6 +485,9 @@ impl State {
     }
 
     fn add_row(&mut self, attempt: usize, values: Values, reading: &mut Reading<'_>) {
+        if attempt == GIVEN {
+            return;
+        }
         let mask = reading.mask;
         let values = values.into_iter().map(|(name, it)| (mask(name), it.map(mask))).into_map();
         self.rows += 1;

@@ -1,14 +1,14 @@
 //! Turns a task's logs into curves and results. See `docs/internals/decisions/0073-curves.md`.
 //!
 //! A *log* is a file with values: the results file, a TensorBoard event file, or a file that `--results` names. A *section* is the part
-//! of a log that one attempt wrote. Nothing within a section replaces a point. A later attempt's section does.
+//! of a log that one attempt wrote. The controller joins the sections of all attempts.
 
 mod event_messages;
 mod events;
 pub mod fuzz;
 pub mod history;
 pub mod log;
-mod section;
+pub mod section;
 mod source;
 pub mod summary;
 mod table;

@@ -2,14 +2,17 @@
 
 use csv::{ByteRecord, ReaderBuilder, Trim};
 
-use super::section::{AXES, float};
+use super::section::float;
 use crate::data::results_format::{Values, decode};
+use drigs_client::api::results::AXES;
 use drigs_core::model::Collect as _;
 
 #[derive(Debug, Default)]
 pub struct Table {
     delimiter: u8,
     header: Vec<String>,
+    /// Whether the header starts with `#` and no row has followed it, so that it may be a comment.
+    may_be_comment: bool,
 }
 
 /// One row's values and its problem, with the number of line breaks before it.
@@ -18,12 +21,15 @@ pub type Row = (u64, Option<Values>, Option<&'static str>);
 impl Table {
     /// Reads the rows that end in `bytes`, and returns them with the number of bytes that they take.
     pub fn read(&mut self, bytes: &[u8]) -> (Vec<Row>, usize) {
-        if self.header.is_empty() {
-            let first = bytes.split(|it| b"\r\n".contains(it)).find(|it| !is_comment(it));
+        if self.header.is_empty() || self.may_be_comment {
+            let mut lines = bytes.split(|it| b"\r\n".contains(it)).filter(|it| !is_comment(it));
+            let first = lines.clone().find(|it| !it.starts_with(b"#")).or_else(|| lines.next());
             let count = |delimiter: &u8| {
                 first.iter().copied().flatten().filter(|it| *it == delimiter).count()
             };
-            self.delimiter = b"\t;,".iter().copied().max_by_key(count).unwrap_or(b',');
+            let most = first.and_then(|_| b"\t;,".iter().copied().max_by_key(count));
+            self.delimiter =
+                most.unwrap_or(if self.header.is_empty() { b',' } else { self.delimiter });
         }
         // With this, the last record is always one that has not ended.
         let padded = [bytes, b"."].concat();
@@ -57,6 +63,8 @@ impl Table {
         // What was taken for the header can be a title.
         let filled = |cells: &[String]| cells.iter().filter(|it| !it.is_empty()).count();
         let is_header = !has_numbers && (repeats_header || filled(&cells) > filled(&self.header));
+        let has_hash = cells[0].starts_with('#');
+        let is_header = is_header || self.may_be_comment && (has_hash || !has_numbers);
         if first.starts_with('{') && is_header {
             return (None, Some("is JSON, but the log does not start with JSON"));
         }
@@ -66,7 +74,7 @@ impl Table {
             return (None, Some("has numbers, but no header comes before it"));
         }
         if self.header.is_empty() || is_header {
-            cells[0] = first;
+            (cells[0], self.may_be_comment) = (first, has_hash);
             name_axes(&mut cells);
             let names = cells.iter().filter(|it| !it.is_empty());
             let has_duplicate = names.clone().into_set().len() < names.count();
@@ -76,6 +84,7 @@ impl Table {
                 has_duplicate.then_some("names a column twice, so only the last of those is read"),
             );
         }
+        self.may_be_comment = false;
         if cells.len() != self.header.len() {
             return (None, Some("has another number of columns than the header, and is skipped"));
         }

@@ -1,9 +1,6 @@
-//! The promise: only thinning drops a point, and only a later attempt, a resume or a rewritten file replaces one.
+//! The promise: only thinning drops a point, and only a rollback marks one as abandoned.
 
-use std::{
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use proptest::prelude::*;
 
@@ -11,9 +8,10 @@ use super::{
     events::{MAX_MESSAGE_BYTES, checksum},
     history::Mark,
     log::{Kind, Log, Reading, Writer},
-    summary::{Summary, summarize},
+    section::Budget,
+    summary::{Summary, encode, summarize},
 };
-use drigs_client::api::results::{Curve, MAX_CURVES};
+use drigs_client::api::results::{Curve, Joiner, MAX_CURVES, Start, TaskCurves};
 
 fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
     let (mut all, mut length) = (vec![number << 3 | 2], bytes.len());
@@ -58,7 +56,13 @@ fn events(time: u32, points: &str) -> Vec<u8> {
 fn read_into(log: &mut Log, bytes: &[u8], writer: Writer) {
     let (mask, deadline) =
         (&|it: String| it.replace("123456", "******"), Instant::now() + Duration::from_secs(3600));
-    let mut reading = Reading { mask, writer, deadline, budget: log.budget(), has_document: false };
+    let mut reading = Reading {
+        mask,
+        writer,
+        deadline,
+        budget: Budget { items: log.items(), key: None },
+        has_document: false,
+    };
     assert!(log.read(&bytes, &mut reading).unwrap());
 }
 
@@ -72,15 +76,24 @@ fn read(kind: Kind, parts: &[&[u8]]) -> Log {
 }
 
 fn summary(log: &Log) -> Summary {
-    summarize(&[(Path::new("log"), log)], false)
+    summarize(&[("log", log)], Start::InPlace)
 }
 
+fn joined(summary: &Summary) -> TaskCurves {
+    let mut joiner = Joiner::default();
+    joiner.add("1.0.1", summary.record.clone());
+    joiner.finish()
+}
+
+/// Abandoned points are in parentheses.
 fn describe(summary: &Summary) -> String {
     let describe = |curve: &Curve| {
-        let points = curve.steps.iter().zip(&curve.values).map(|(at, it)| format!(" {at}={it}"));
-        format!("{}/{}{}", curve.name, curve.axis, String::from_iter(points))
+        let points = curve.points.iter().map(|it| format!(" {}={}", it.step, it.value));
+        let abandoned = curve.abandoned.iter().map(|it| format!(" ({}={})", it.step, it.value));
+        format!("{}/{}{}", curve.name, curve.axis, String::from_iter(points.chain(abandoned)))
     };
-    Vec::from_iter(summary.curves.curves.iter().map(describe)).join("; ")
+    let curves = if summary.has_curves { joined(summary).curves } else { Vec::new() };
+    Vec::from_iter(curves.iter().map(describe)).join("; ")
 }
 
 /// `|` stands for a line break, and `§` for the start of another attempt.
@@ -113,7 +126,7 @@ fn lines_form_curves() {
         // A crash left half a line (dbolya/yolact#710).
         (
             r#"{"step": 1, "a": 1}|{"step": 2, "a": 2}|{"step": 3, "a": 0.§{"step": 2, "a": 7}"#,
-            "a/step 1=1 2=7",
+            "a/step 1=1 2=7 (2=2)",
         ),
         (r#"{"a": 1}|{"a": 2}|§{"a": 3}"#, "a/line 1=1 2=2 3=3"),
         (r#"{"a": 1}|{"b": {"a": 2}|[1]|  {"a": 3}"#, ""),
@@ -129,6 +142,8 @@ fn a_named_log_is_read_by_its_contents() {
     for log in [
         "step,a|1,0.5|2,7",
         "My run|Step,a|1,0.5|2,7",
+        "# lr=0.1, seed=1|step;a|1;0.5|2;7",
+        "# lr: 0.1|# seed,1|step,a|1,0.5|2,7",
         "My run,|,|STEP,a|1,0.5|2,7",
         "\u{feff}step;a\r|1;0.5\r|\r|2;7\r|",
         "\u{feff}step,a|1,0.5|\u{feff}step,a|2,7|",
@@ -138,7 +153,7 @@ fn a_named_log_is_read_by_its_contents() {
         ",  step,  a,note|0,  01,  0.5,\"x,|y\"|1,2,7e0,|,,,|",
         "#{\"t\": 1, \"u\": 2}|# step,a|1,0.5|2,7|",
         // A resumed run repeated the header (keras-team/keras#4426, fastai/fastai#2443), or reordered it (DeepLabCut/DeepLabCut#3179).
-        "step,a|1,0.5|2,3|3,1.§step,a|2,7|",
+        "step,a|1,0.5|2,1.§step,a|2,7|",
         "step,a|1,0.5|a,b,step|7,,2|",
         " {\"step\": 1, \"a\": 0.5}\r|| {\"step\": 2, \"a\": 7}",
         r#"{|  "best_metric": NaN,|  "log_history": [|  {"step": 1,| "a": 0.5}, {"step": 2, "a": 7}]|}"#,
@@ -204,14 +219,14 @@ fn text_in_place_of_a_number_is_reported_but_a_missing_value_and_a_label_are_not
         ("step,a|1,1|#2,2|3,3", Some("step")),
         ("step,a,run|1,1,v1|2,n/a,v1|3,3,v2", None),
     ] {
-        let error = summary(&text(Kind::Named, log)).curves.error;
+        let error = summary(&text(Kind::Named, log)).record.error;
         assert_eq!(error.as_ref().and_then(|it| it.split('`').nth(1)), name, "{log}");
     }
 }
 
 /// Lightning writes its file again when it gets a new column (Lightning-AI/pytorch-lightning#18567).
 #[test]
-fn a_rewritten_file_replaces_its_points_and_a_failed_task_has_no_cut_off_number() {
+fn a_rewritten_file_repeats_no_point_and_a_failed_task_has_no_cut_off_number() {
     let mut log = Log::new(Kind::Named, vec![(0, Mark::at_end(&&b"a,step\n1,1\n"[..]).unwrap())]);
     read_into(&mut log, b"a,step\n1,1\n2,2\n", Writer::Running);
     read_into(&mut log, b"a,b,step\n1,,1\n2,,2\n,5,1\n3,,3", Writer::Failed);
@@ -297,8 +312,11 @@ fn only_a_record_above_the_limit_is_skipped_and_that_is_reported() {
 #[test]
 fn a_changed_bit_is_reported_and_a_cut_off_record_is_not() {
     let bytes = events(0, "a:1=1 a:2=2 a:3=3");
-    let (size, values) =
-        (bytes.len() / 3, |log: &Log| summary(log).curves.curves.pop().unwrap_or_default().values);
+    let size = bytes.len() / 3;
+    let values = |log: &Log| {
+        let curve = joined(&summary(log)).curves.pop().unwrap_or_default();
+        Vec::from_iter(curve.points.iter().map(|it| it.value))
+    };
     for at in 0..bytes.len() {
         let cut = read(Kind::Events, &[&bytes[..at]]);
         assert_eq!((&values(&cut)[..], cut.problem()), (&[1.0, 2.0][..at / size], None));
@@ -323,14 +341,14 @@ fn event_files_are_joined_by_attempt_and_named_by_directory() {
         ),
         // Only one of two writers in a directory was read (tensorflow/tensorboard#1011).
         (&[("r/a", 0, 0, "x:1=1 x:3=3"), ("r/b", 0, 5, "x:1=5 x:2=2")], "x/step 1=1 1=5 2=2 3=3"),
-        // Lightning resumes in a new directory, and writes `hp_metric` at step 0 again.
+        // Lightning resumes in a new directory, and writes some values at step 0 again.
         (
             &[
                 ("v0/e", 1, 0, "hp:0=-1 x:1=1 x:2=1 x:3=1"),
                 ("v1/e", 2, 10, "hp:0=-1 x:2=2 x:3=2"),
                 ("v2/e", 0, 20, "hp:0=-1 x:3=3"),
             ],
-            "hp/step 0=-1; x/step 1=1 2=2 3=3",
+            "hp/step 0=-1 0=-1 0=-1; x/step 1=1 2=2 3=3 (2=1) (3=1) (3=2)",
         ),
         // A resumed run that has not validated yet keeps its names.
         (
@@ -338,8 +356,11 @@ fn event_files_are_joined_by_attempt_and_named_by_directory() {
             "train/x/step 0=1 1=3; val/x/step 0=2",
         ),
         // `purge_step` had no effect (lanpa/tensorboardX#185), or only on some tags (tensorflow/tensorboard#1272).
-        (&[("r/a", 0, 0, "x:1=1 x:2=1 y:2=1"), ("r/b", 0, 9, ":2=0 x:3=2")], "x/step 1=1 3=2"),
-        (&[("r/a", 0, 0, "x:1=1 x:2=1 :2=0 x:3=2")], "x/step 1=1 3=2"),
+        (
+            &[("r/a", 0, 0, "x:1=1 x:2=1 y:2=1"), ("r/b", 0, 9, ":2=0 x:3=2")],
+            "x/step 1=1 3=2 (2=1); y/step (2=1)",
+        ),
+        (&[("r/a", 0, 0, "x:1=1 x:2=1 :2=0 x:3=2")], "x/step 1=1 3=2 (2=1)"),
         // One process's restart removed another's points (tensorflow/tensorboard#1519).
         (
             &[("r/a", 0, 0, "x:1=1 x:2=1 x:3=1"), ("r/b", 0, 1, ":0=0"), ("s/c", 0, 9, ":0=0")],
@@ -355,9 +376,8 @@ fn event_files_are_joined_by_attempt_and_named_by_directory() {
             log
         };
         let logs = Vec::from_iter(files.iter().map(read));
-        let named =
-            Vec::from_iter(files.iter().zip(&logs).map(|(file, log)| (Path::new(file.0), log)));
-        assert_eq!(describe(&summarize(&named, false)), expected);
+        let named = Vec::from_iter(files.iter().zip(&logs).map(|(file, log)| (file.0, log)));
+        assert_eq!(describe(&summarize(&named, Start::Resumed)), expected);
     }
 }
 
@@ -371,27 +391,29 @@ fn steps_that_restart_in_each_epoch_are_reported_but_a_resumed_run_is_not() {
     ] {
         let lines =
             positions.map(|(epoch, step)| format!("{{\"epoch\": {epoch}, \"step\": {step}}}\n"));
-        let error = summary(&text(Kind::ResultsFile, &lines.concat())).curves.error;
+        let error = summary(&text(Kind::ResultsFile, &lines.concat())).record.error;
         assert_eq!(error.is_some(), is_reported, "{positions:?}");
     }
 }
 
 #[test]
 fn the_largest_curves_fit_in_one_record_of_a_stored_log_and_plain_names_come_first() {
-    let line = |prefix: &str| {
-        let members = (0..=MAX_CURVES).map(|it| format!(r#""{prefix}.{it:0198}": 1"#));
-        format!("{{{}, \"mIoU\": 1}}\n", Vec::from_iter(members).join(","))
-    };
-    let curves = summary(&text(Kind::ResultsFile, &(line("s") + &line("c").repeat(119)))).curves;
-    assert!(curves.error.is_some() && curves.curves.iter().all(|it| it.steps.len() >= 119));
-    assert_eq!((curves.curves.len(), &*curves.curves[MAX_CURVES - 1].name), (MAX_CURVES, "mIoU"));
-    assert!(curves.encode().len() <= drigs_client::blob::log::MAX_OUTPUT_BYTES);
+    let lines = (0..30).flat_map(|step| {
+        (0..=MAX_CURVES).map(move |it| {
+            format!("{{\"step\": {step}, \"c.{it:0100}\": 0.{step}{it}7, \"mIoU\": 1}}\n")
+        })
+    });
+    let bytes = encode(summary(&text(Kind::ResultsFile, &String::from_iter(lines))).record);
+    let TaskCurves { curves, error, lacks_curves, .. } = TaskCurves::decode(&bytes).unwrap();
+    assert!(lacks_curves && error.unwrap().contains("Ask for another by its name"));
+    assert_eq!((curves.len(), &*curves[0].tag), (MAX_CURVES, "mIoU"));
+    assert!(bytes.len() + 1000 <= drigs_client::blob::log::MAX_RECORD_BYTES);
 }
 
 proptest! {
     /// Attempts append points with any steps to one log, in any format. The log is also read at any moments in between.
     #[test]
-    fn a_point_is_lost_only_to_a_later_attempt(
+    fn each_point_is_kept_once(
         attempts in prop::collection::vec(prop::collection::vec((any::<bool>(), 0..12_u8), 1..20), 1..4),
         format in 0..3,
         moments in prop::collection::btree_set(0..2000_usize, 0..6),
@@ -404,7 +426,6 @@ proptest! {
                 marks.push((attempt, Mark::at_end(&&bytes[..]).unwrap()));
                 start = bytes.len();
             }
-            expected.retain(|old| !points.iter().any(|new| new.0 == old.0 && new.1 <= old.1));
             for &(is_b, step) in points {
                 serial += 1;
                 let name = if is_b { "b" } else { "a" };
@@ -422,10 +443,14 @@ proptest! {
             read_into(&mut log, &bytes[..end], Writer::Running);
         }
         expected.sort_unstable();
-        let curves = summarize(&[(Path::new("log"), &log)], true).curves.curves;
-        let found = curves.iter().flat_map(|curve| {
-            curve.steps.iter().zip(&curve.values).map(|(step, it)| (curve.name == "b", *step as u8, *it as u32))
-        });
-        prop_assert_eq!((Vec::from_iter(found), log.problem()), (expected, None));
+        let curves = joined(&summary(&log)).curves;
+        let mut found = Vec::from_iter(curves.iter().flat_map(|curve| {
+            let all = curve.points.iter().chain(&curve.abandoned);
+            all.map(|it| (curve.name == "b", it.step as u8, it.value as u32))
+        }));
+        found.sort_unstable();
+        prop_assert_eq!((found, log.problem()), (expected, None));
+        let own = serial - attempts[attempts.len() - 1].len() as u32;
+        prop_assert!(curves.iter().flat_map(|it| &it.abandoned).all(|it| it.value as u32 <= own));
     }
 }

@@ -48,8 +48,12 @@ pub struct JobDirs {
 pub struct LogSettings {
     /// The pattern of `--results`, with the task's sweep values.
     pub named: Option<String>,
+    /// The expressions of `--results-pattern`.
+    pub patterns: Vec<String>,
     /// Whether an earlier attempt may have left logs.
     pub continues: bool,
+    /// Whether the attempt gets the checkpoints or files of an earlier one.
+    pub resumes: bool,
     /// Whether DRIGS has made the checkpoint directory for this task.
     pub owns_checkpoint_dir: bool,
     /// The host path of a container's working directory.

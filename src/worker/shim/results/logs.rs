@@ -21,8 +21,9 @@ use super::{
     writers::{Verdict, Writers},
 };
 use crate::data::curves::{
-    history::{History, Mark, Marks},
+    history::{History, Mark, Marks, given_name, mark_likely_logs},
     log::{Kind, Log, Reading, Writer},
+    section::Budget,
     summary::{Summary, summarize},
 };
 use crate::system::{file_system::is_on_network, sys::error_text};
@@ -53,6 +54,8 @@ pub struct Logs {
     mixed: Option<PathBuf>,
     has_too_many: bool,
     has_changed: bool,
+    /// See [`Budget::key`].
+    pub key: Option<String>,
 }
 
 struct Entry {
@@ -87,6 +90,7 @@ impl Logs {
             mixed: None,
             has_too_many: false,
             has_changed: false,
+            key: None,
         }
     }
 
@@ -105,16 +109,51 @@ impl Logs {
         for (path, kind) in found {
             let Ok(file) = open(&self.places, &path) else { continue };
             let Ok(metadata) = file.metadata() else { continue };
-            marks.extend(Mark::at_end(&file).ok().map(|it| (self.key_of(&path), it)));
+            let name = if is_restored(&path) {
+                self.key_of(&path)
+            } else {
+                given_name(&self.key_of(&path))
+            };
+            marks.extend(Mark::at_end(&file).ok().map(|it| (name, it)));
             match is_restored(&path) {
                 true => own.push((path, kind, inode(&metadata))),
                 false => _ = self.stale.insert(path, version(&metadata)),
             }
         }
+        if let Some(base) = &self.places.base {
+            marks.extend(mark_likely_logs(restored.iter().map(PathBuf::as_path), &|it| {
+                open(&self.places, &base.join(it))
+            }));
+        }
         self.history.add(marks.clone());
         own.into_iter().for_each(|(path, kind, inode)| self.add(path, kind, inode));
         self.entries.values_mut().for_each(|it| it.may_be_old = true);
         marks
+    }
+
+    /// Finds the logs of an attempt whose command has started long ago, or has ended. Without a proof of their writers, event files
+    /// count only in private directories.
+    pub fn recover(&mut self, restored: &BTreeSet<PathBuf>, deadline: Instant) {
+        let Some(since) = self.places.command_start() else { return };
+        let mut found = Vec::from_iter(self.named_files().into_iter().map(|it| (it, Kind::Named)));
+        let mut roots = self.roots();
+        roots.retain(|it| self.places.is_private(it) || self.places.named.is_some());
+        Search::new(0, false).pass(&roots, deadline, &mut |it| found.push((it, Kind::Events)));
+        for (path, kind) in found {
+            let Ok(metadata) = path.metadata() else { continue };
+            let is_restored = self.places.is_restored(&path, restored);
+            if is_restored || time(&metadata) >= since {
+                self.add(path.clone(), kind, inode(&metadata));
+                self.entries.entry(path).and_modify(|it| it.may_be_old |= is_restored);
+            } else if kind == Kind::Named {
+                self.stale.insert(path, version(&metadata));
+            }
+        }
+    }
+
+    /// Returns the names of the logs that have been found.
+    pub fn names(&self) -> impl Iterator<Item = &Path> {
+        self.entries.values().map(|it| it.name.as_path())
     }
 
     /// Looks for new logs of the task of `shim`.
@@ -161,7 +200,10 @@ impl Logs {
         deadline: Instant,
     ) -> bool {
         self.adopt();
-        let budget = self.entries.values().map(|it| it.log.budget()).sum();
+        let budget = Budget {
+            items: self.entries.values().map(|it| it.log.items()).sum(),
+            key: self.key.as_deref(),
+        };
         let mut reading = Reading { mask, writer, deadline, budget, has_document: false };
         let mut open_files = self.entries.values().filter(|it| it.file.is_some()).count();
         let mut all = Vec::from_iter(self.entries.iter_mut().map(|(path, it)| {
@@ -209,8 +251,8 @@ impl Logs {
             let counted = self.counted();
             let names =
                 Vec::from_iter(counted.iter().map(|it| mask(it.name.display().to_string())));
-            let logs = names.iter().zip(counted).map(|(name, it)| (name.as_ref(), &it.log));
-            summarize(&Vec::from_iter(logs), self.places.continues)
+            let logs = names.iter().zip(counted).map(|(name, it)| (name.as_str(), &it.log));
+            summarize(&Vec::from_iter(logs), self.places.start)
         })
     }
 
@@ -243,6 +285,9 @@ impl Logs {
     pub fn absence(&self, writer: Writer) -> Option<String> {
         self.places.command_start().filter(|_| self.places.is_first_node)?;
         let problem = match (&self.places.base, self.entries.is_empty()) {
+            _ if !self.entries.is_empty() && self.places.patterns.is_some() => {
+                "has no number that --results-pattern finds"
+            }
             _ if !self.entries.is_empty() => "has no numbers",
             (None, _) => {
                 "is in a directory that exists only inside the container; mount it with --volume"
@@ -316,7 +361,8 @@ impl Logs {
         self.entries.retain(|path, it| !it.log.is_document() || it.log.rows() > 0 || path.exists());
         self.has_too_many |= self.entries.len() == MAX_LOGS;
         if self.entries.len() < MAX_LOGS {
-            let log = Log::new(kind, self.history.of(&self.key_of(&path)));
+            let log = Log::new(kind, self.history.of(&self.key_of(&path)))
+                .with_patterns(self.places.patterns.clone());
             let name = self.places.name_of(&path);
             let (may_be_old, inode) = (kind == Kind::Named, file);
             let (file, read, is_finished, error) = Default::default();
@@ -332,7 +378,7 @@ impl Logs {
         let matches = self.places.pattern().map(|(dir, pattern)| search::expand(dir, pattern));
         let matches = matches.into_iter().flatten().map(|it| self.places.resolve(it));
         let (dirs, files): (Vec<_>, _) = matches.partition(|it| it.is_dir());
-        let dirs = dirs.iter().filter_map(|it| it.canonicalize().ok());
+        let dirs = dirs.into_iter().map(|it| it.canonicalize().unwrap_or(it));
         self.named_dirs = dirs.map(|it| self.places.resolve(it)).collect();
         files
     }
@@ -390,9 +436,7 @@ fn open(places: &Places, path: &Path) -> io::Result<File> {
     if !metadata.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }
-    if places.is_contained
-        && !fs::read_link(&link).is_ok_and(|real| places.dirs().any(|it| real.starts_with(it)))
-    {
+    if places.is_contained && !fs::read_link(&link).is_ok_and(|real| places.contains(&real)) {
         return Err(io::Error::other("it lies outside the container's working directory"));
     }
     File::open(link)

@@ -1,30 +1,34 @@
 //! Follows the results and curves of a running job. The shim does this, because only it has the secrets to mask.
 //!
-//! The log that `--results` names is the only source. Otherwise the results file comes first, for values and for curves separately,
+//! The log that `--results` names is the only source, or else the output of a job with `--results-pattern`. Otherwise the results file comes first, for values and for curves separately,
 //! and the task's TensorBoard scalars come second.
 
 mod file;
 mod logs;
 mod places;
+pub(crate) mod reread;
 mod search;
 mod watcher;
 mod writers;
 
 use std::{
+    collections::BTreeMap,
     fs,
     io::{self, Write as _},
+    path::Path,
     time::{Duration, Instant},
 };
 
 use self::{
     file::ResultsFile,
+    places::{patterns_of, start_of},
     watcher::{POLL_INTERVAL, Report, Task, Watcher},
 };
 use super::mask::Masker;
-use crate::data::attempt_dir::{AttemptDir, Launch, create_private};
+use crate::data::attempt_dir::{AttemptDir, Launch, create_private, given::GivenFiles};
 use crate::data::curves::{
     self,
-    history::{History, Mark},
+    history::{self, History, Mark},
     log::Writer,
 };
 use crate::data::results::{self, VARIABLE};
@@ -34,6 +38,7 @@ use crate::system::{
     process::Process,
     sys::{SingleThreaded, error_text},
 };
+use drigs_client::blob::Dir;
 use drigs_core::model::{Millis, Results};
 
 /// The time after which a task gets a watcher. No trainer starts faster, and a watcher would slow down shorter tasks.
@@ -45,6 +50,8 @@ pub struct Follower {
     started_at: Duration,
     history: History,
     file: ResultsFile,
+    /// The last values of the attempt that this one continues.
+    inherited: BTreeMap<String, String>,
     polled_at: Instant,
     /// When to start the watcher, unless that has been tried.
     watch_at: Option<BootTime>,
@@ -74,11 +81,18 @@ impl Follower {
     ) -> Follower {
         let dirs = launch.dirs.as_deref().filter(|_| !launch.attempt.is_preparation());
         let continues = dirs.is_some_and(|it| it.logs.continues);
+        let start = dirs.map(|it| start_of(launch, &it.logs)).unwrap_or_default();
+        let printed =
+            dirs.filter(|it| it.logs.named.is_none()).and_then(|it| patterns_of(&it.logs));
         let mut follower = Follower {
             masker,
             started_at: file_clock(),
             history: if continues { History::read(dir) } else { History::default() },
-            file: ResultsFile::new(Vec::new()),
+            file: ResultsFile::new(Vec::new(), start),
+            inherited: continues
+                .then(|| dir.read_record(history::VALUES_FILE))
+                .flatten()
+                .unwrap_or_default(),
             polled_at: Instant::now(),
             watch_at: dirs.map(|_| BootTime::now() + WATCH_DELAY),
             watcher: None,
@@ -86,6 +100,14 @@ impl Follower {
             saved: Vec::new(),
             noticed: None,
         };
+        if dirs.is_some() && dir.files().exists() {
+            record_given_logs(dir);
+        }
+        if let Some(patterns) = printed {
+            (follower.file, follower.watch_at) =
+                (ResultsFile::of_output(dir, patterns, start), None);
+            return follower;
+        }
         let Some(dirs) = dirs.filter(|it| continues || it.logs.named.is_some()) else {
             return follower;
         };
@@ -97,7 +119,11 @@ impl Follower {
             // Without the record, a later attempt shows the steps that this one repeats twice.
             let _ = follower.history.write(&dirs.results_file);
         }
-        follower.file = ResultsFile::new(follower.history.of(VARIABLE));
+        follower.file = ResultsFile::new(follower.history.of(VARIABLE), start);
+        // The command may begin by rewriting the file.
+        if dirs.logs.named.is_none() {
+            follower.file.poll(dirs, follower.masker.as_ref());
+        }
         follower
     }
 
@@ -126,8 +152,8 @@ impl Follower {
         if !is_new || self.polled_at.elapsed() >= POLL_INTERVAL {
             self.polled_at = Instant::now();
         }
-        let _ = self.save(dir);
-        self.file.latest.clone().or_else(|| self.logged())
+        let _ = self.save(dir, true);
+        self.with_inherited(self.file.latest.clone().or_else(|| self.logged()))
     }
 
     /// Saves the curves of a job that has ended, and returns its results, if it has any.
@@ -142,11 +168,13 @@ impl Follower {
             None => self.file.finish(dirs, self.masker.as_ref(), writer),
             Some(_) => None,
         };
-        if dirs.logs.named.is_some() && results::open(dirs).is_ok() {
-            let _ = dir
-                .append_notice(&format!("${VARIABLE} was not read, because the job has --results"));
+        let is_printed = dirs.logs.named.is_none() && !dirs.logs.patterns.is_empty();
+        if (dirs.logs.named.is_some() || is_printed) && results::open(dirs).is_ok() {
+            let flag = if is_printed { "--results-pattern" } else { "--results" };
+            let _ =
+                dir.append_notice(&format!("${VARIABLE} was not read, because the job has {flag}"));
         }
-        if self.file.curves.is_empty() {
+        if !self.file.has_curves && !is_printed {
             if self
                 .watch_at
                 .is_some_and(|it| BootTime::now() >= it || dir.own_dirs().next().is_some())
@@ -166,13 +194,13 @@ impl Follower {
             }
         }
         self.watcher = None;
-        if let Err(error) = self.save(dir) {
+        if let Err(error) = self.save(dir, !has_succeeded) {
             let _ = dir.append_notice(&format!("cannot save the curves of the results: {error}"));
         }
         let is_own = own.is_some();
-        let found = own.or_else(|| self.logged())?;
+        let found = self.with_inherited(own.or_else(|| self.logged()))?;
         // A log with more values than fit is common, and its curves have them.
-        let is_expected = !is_own && !self.report.is_urgent && !self.report.curves.is_empty();
+        let is_expected = !is_own && !self.report.is_urgent && self.report.has_curves;
         self.notice(dir, found.error.clone().filter(|_| !is_expected));
         Some(found)
     }
@@ -204,10 +232,26 @@ impl Follower {
         let Some(report) = self.watcher.as_mut().and_then(Watcher::take_report) else {
             return false;
         };
-        let is_used = self.file.curves.is_empty();
+        let is_used = !self.file.has_curves;
         self.notice(dir, report.results.error.clone().filter(|_| report.is_urgent && is_used));
         self.report = report;
         true
+    }
+
+    /// Adds the earlier attempt's values that this one has not written, as far as they fit.
+    fn with_inherited(&self, own: Option<Results>) -> Option<Results> {
+        let mut results = own.or_else(|| (!self.inherited.is_empty()).then(Results::default))?;
+        for (name, text) in &self.inherited {
+            // A name gets a prefix when a second directory has it.
+            let is_written = results.values.keys().any(|it| {
+                it.strip_suffix(name)
+                    .is_some_and(|it| it.is_empty() || it.ends_with('/') && self.report.has_curves)
+            });
+            if !is_written && results.size() + name.len() + text.len() <= Results::MAX_SIZE {
+                results.values.insert(name.clone(), text.clone());
+            }
+        }
+        Some(results)
     }
 
     fn logged(&self) -> Option<Results> {
@@ -222,9 +266,16 @@ impl Follower {
         }
     }
 
-    fn save(&mut self, dir: &AttemptDir) -> io::Result<()> {
-        let curves =
-            if self.file.curves.is_empty() { &self.report.curves } else { &self.file.curves };
+    /// `may_continue` says that more rows may follow, so that even a single one is kept.
+    fn save(&mut self, dir: &AttemptDir, may_continue: bool) -> io::Result<()> {
+        let (own, logged) = (&self.file.record, &self.report.curves);
+        let curves = match () {
+            () if self.file.has_curves => own,
+            () if self.report.has_curves => logged,
+            () if may_continue && !own.is_empty() => own,
+            () if may_continue => logged,
+            () => &Vec::new(),
+        };
         let path = curves::path(dir);
         if *curves == self.saved {
             return Ok(());
@@ -237,5 +288,23 @@ impl Follower {
         }
         self.saved.clone_from(curves);
         Ok(())
+    }
+}
+
+/// Records how long the uploaded files are that may later be named as a log. Nothing of the job has run yet.
+fn record_given_logs(dir: &AttemptDir) {
+    let Ok(top) = Dir::open_ambient_dir(dir.files(), cap_std::ambient_authority()) else { return };
+    let open = |path: &Path| match top.symlink_metadata(path)?.is_file() {
+        true => top.open(path).map(|it| it.into_std()),
+        false => Err(io::ErrorKind::InvalidInput.into()),
+    };
+    let given = GivenFiles::read(dir);
+    let restored = given.clone().into_restored();
+    let marks =
+        history::mark_likely_logs(given.paths().filter(|it| !restored.contains(*it)), &open);
+    if !marks.is_empty() {
+        let json = serde_json::to_vec(&marks).unwrap_or_default();
+        let _ = create_private(&dir.path().join(history::GIVEN_FILE))
+            .and_then(|mut it| it.write_all(&json));
     }
 }

@@ -12,9 +12,12 @@ use super::search::inode;
 use crate::data::attempt_dir::given::setup::ended_at;
 use crate::data::attempt_dir::{AttemptDir, Launch};
 use crate::data::settings::setup::{LogSettings, SETUP_LOCK};
+use drigs_client::api::results::{Patterns, Start};
 
 /// The start of a path in the checkpoint directory, in `--results` and in the names of logs.
 const CHECKPOINT_DIR: &str = "$DRIGS_CHECKPOINT_DIR";
+/// A path to the attempt's directory that stays valid when it is archived, which only the worker's account can enter.
+pub const CURRENT_DIR: &str = "/proc/self/cwd";
 
 pub struct Places {
     /// The pattern of `--results`.
@@ -25,6 +28,8 @@ pub struct Places {
     private: Vec<PathBuf>,
     /// Whether an earlier attempt may have left logs.
     pub continues: bool,
+    pub start: Start,
+    pub patterns: Option<Patterns>,
     pub is_contained: bool,
     /// Only one node reports that a log is missing, because usually only one writes it.
     pub is_first_node: bool,
@@ -32,6 +37,19 @@ pub struct Places {
     pub started_at: Duration,
     /// The file that says when the job's setup has succeeded.
     setup_lock: Option<PathBuf>,
+}
+
+pub fn start_of(launch: &Launch, settings: &LogSettings) -> Start {
+    match () {
+        () if settings.resumes => Start::Resumed,
+        () if launch.runs_in_its_files() => Start::Afresh,
+        () => Start::InPlace,
+    }
+}
+
+/// The controller has checked them.
+pub fn patterns_of(settings: &LogSettings) -> Option<Patterns> {
+    (!settings.patterns.is_empty()).then(|| Patterns::new(&settings.patterns).ok())?
 }
 
 impl Places {
@@ -42,7 +60,10 @@ impl Places {
         dir: &AttemptDir,
         started_at: Duration,
     ) -> Places {
-        let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let real = |path: &Path| {
+            let found = path.canonicalize().ok().filter(|_| !path.starts_with(CURRENT_DIR));
+            found.unwrap_or_else(|| path.to_owned())
+        };
         let files = Some(dir.files()).filter(|it| it.is_dir()).map(|it| real(&it));
         let base = files.or_else(|| match launch.is_contained() {
             true => settings.working_dir.as_deref().map(real),
@@ -66,6 +87,8 @@ impl Places {
             checkpoint_dir,
             private: dir.own_dirs().map(|it| real(&it)).chain(own_checkpoints).collect(),
             continues: settings.continues,
+            start: start_of(launch, settings),
+            patterns: patterns_of(settings),
             is_contained: launch.is_contained(),
             is_first_node: !launch.is_standby() && launch.portion.is_none_or(|it| it.node == 0),
             started_at,
@@ -76,6 +99,14 @@ impl Places {
     /// Returns the working directory and the checkpoint directory.
     pub fn dirs(&self) -> impl Iterator<Item = &PathBuf> {
         self.base.iter().chain(&self.checkpoint_dir)
+    }
+
+    /// Whether `real`, a path without links, is in one of the [`dirs`](Self::dirs).
+    pub fn contains(&self, real: &Path) -> bool {
+        self.dirs().any(|dir| match dir.strip_prefix(CURRENT_DIR) {
+            Ok(below) => std::env::current_dir().is_ok_and(|it| real.starts_with(it.join(below))),
+            Err(_) => real.starts_with(dir),
+        })
     }
 
     /// Returns the pattern of `--results`, with the directory to which it is relative.

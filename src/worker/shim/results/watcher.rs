@@ -18,7 +18,7 @@ use crate::data::attempt_dir::{AttemptDir, Launch, given::GivenFiles};
 use crate::data::curves::{
     history::{History, Marks},
     log::Writer,
-    summary::Summary,
+    summary::{self, Summary},
 };
 use crate::data::scope::Scope;
 use crate::data::{results_format::fit, settings::setup::JobDirs};
@@ -61,7 +61,9 @@ pub struct Report {
     pub results: Results,
     /// Whether the error is about a log that exists, which the job's output should then say.
     pub is_urgent: bool,
-    /// Encoded. Empty if there are none.
+    /// See [`Summary::has_curves`].
+    pub has_curves: bool,
+    /// The encoded record. Empty if there are no numbers.
     #[serde(skip)]
     pub curves: Vec<u8>,
 }
@@ -180,7 +182,16 @@ fn run(task: &Task<'_>, dir: &AttemptDir, shim: i32, mut socket: &UnixStream) ->
         Logs::new(Places::of(task.launch, settings, dir, task.started_at), task.history.clone());
     match &task.processes {
         Some(processes) => logs.writers.sample(processes),
-        None => send(socket, &Message::Marks(logs.begin(&restored, Instant::now() + SEARCH_TIME)))?,
+        None => {
+            let marks = logs.begin(&restored, Instant::now() + SEARCH_TIME);
+            // The command may begin by rewriting a log.
+            logs.read(
+                &|text| Masker::mask(task.masker, text),
+                Writer::Running,
+                Instant::now() + POLL_TIME,
+            );
+            send(socket, &Message::Marks(marks))?;
+        }
     }
     drop(restored);
 
@@ -188,12 +199,9 @@ fn run(task: &Task<'_>, dir: &AttemptDir, shim: i32, mut socket: &UnixStream) ->
     let mut sampling = Pace { due: began, ratio: 300 };
     let mut searching = Pace { due: began + POLL_INTERVAL, ratio: 150 };
     let mut reading = Pace { due: began + POLL_INTERVAL, ratio: 0 };
-    let mut reporter = Reporter {
-        socket,
-        masker: task.masker,
-        summary: Summary::default(),
-        problem: None,
-        sent: Report::default(),
+    let mut reporter = Reporter { masker: task.masker, ..Reporter::default() };
+    let mut update = |logs: &mut Logs, writer| {
+        reporter.update(logs, writer).map_or(Ok(()), |it| send(socket, &Message::Report(it)))
     };
     loop {
         let due = sampling.due.min(searching.due).min(reading.due);
@@ -210,7 +218,7 @@ fn run(task: &Task<'_>, dir: &AttemptDir, shim: i32, mut socket: &UnixStream) ->
             logs.discover(shim, Instant::now() + SEARCH_TIME);
         });
         let mut result = Ok(());
-        reading.run(POLL_INTERVAL, || result = reporter.update(&mut logs, Writer::Running));
+        reading.run(POLL_INTERVAL, || result = update(&mut logs, Writer::Running));
         result?;
     }
     let mut has_succeeded = [0];
@@ -220,23 +228,23 @@ fn run(task: &Task<'_>, dir: &AttemptDir, shim: i32, mut socket: &UnixStream) ->
     let limit =
         if is_short { began.elapsed() / 4 + Duration::from_millis(50) } else { Duration::MAX };
     logs.discover(shim, Instant::now() + limit.min(FINAL_SEARCH_TIME));
-    reporter
-        .update(&mut logs, if has_succeeded == [1] { Writer::Succeeded } else { Writer::Failed })?;
+    update(&mut logs, if has_succeeded == [1] { Writer::Succeeded } else { Writer::Failed })?;
     send(socket, &Message::Done)
 }
 
-/// Reads the logs, and sends a report whenever that differs from the last.
-struct Reporter<'a> {
-    socket: &'a UnixStream,
+/// Reads the logs, and makes a report whenever that differs from the last.
+#[derive(Default)]
+pub struct Reporter<'a> {
     masker: Option<&'a Masker>,
     summary: Summary,
     /// The problem at the last read. One that the next read lacks came from a write in progress.
     problem: Option<String>,
+    error: Option<String>,
     sent: Report,
 }
 
 impl Reporter<'_> {
-    fn update(&mut self, logs: &mut Logs, writer: Writer) -> io::Result<()> {
+    pub fn update(&mut self, logs: &mut Logs, writer: Writer) -> Option<Report> {
         let (masker, is_final) = (self.masker, writer != Writer::Running);
         let mask = |text| Masker::mask(masker, text);
         let is_read = logs.read(
@@ -253,20 +261,29 @@ impl Reporter<'_> {
         let problem = problem.or_else(|| is_final.then(|| logs.unattributed())?).map(mask);
         let absence = || logs.absence(writer).filter(|_| !self.summary.has_numbers).map(mask);
         let error = problem.clone().or_else(absence).map(shorten);
-        if !is_new && error == self.sent.results.error {
-            return Ok(());
+        if std::mem::replace(&mut self.error, error.clone()) == error && !is_new {
+            return None;
         }
-        let mut results = Results { values: self.summary.values.clone(), error };
-        fit(&mut results, "the list of last values", "");
-        let mut curves = self.summary.curves.clone();
-        curves.error = problem.clone().map(shorten).or(curves.error);
-        let curves = if curves.curves.is_empty() { Vec::new() } else { curves.encode() };
-        let report = Report { results, is_urgent: problem.is_some(), curves };
-        if report != self.sent {
-            send(self.socket, &Message::Report(report.clone()))?;
-        }
-        self.sent = report;
-        Ok(())
+        let omission = self.summary.lacks_values.then(|| {
+            String::from("some last values or settings are left out, beyond the limit of 4K")
+        });
+        let mut results =
+            Results { values: self.summary.values.clone(), error: error.or(omission) };
+        fit(&mut results, "the list of last values", "; --column NAME gets one from its curve");
+        let mut record = self.summary.record.clone();
+        record.error = problem.clone().map(shorten).or(record.error);
+        let curves = match logs.key {
+            _ if record.curves.is_empty() => Vec::new(),
+            Some(_) => record.encode(),
+            None => summary::encode(record),
+        };
+        let report = Report {
+            results,
+            is_urgent: problem.is_some(),
+            has_curves: self.summary.has_curves,
+            curves,
+        };
+        (std::mem::replace(&mut self.sent, report.clone()) != report).then_some(report)
     }
 }
 

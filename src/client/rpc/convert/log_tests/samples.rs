@@ -338,6 +338,9 @@ fn update_samples(task: TaskId) -> Vec<(&'static str, Command)> {
         min_compute_capability: "8.0".parse().ok(),
         layout: Some(Layout::Nodes(2)),
     };
+    let (path, patterns) = (Some("log.txt".into()), vec!["(?P<loss>.+)".into()]);
+    let results = Some(drigs_core::model::ResultsSource { path, patterns });
+    let named = Box::new(JobUpdate { results, ..JobUpdate::default() });
     let update = Box::new(JobUpdate {
         priority: Some(0),
         time_limit: Some(Millis(5)),
@@ -360,6 +363,10 @@ fn update_samples(task: TaskId) -> Vec<(&'static str, Command)> {
     });
     vec![
         ("submit_job_with_constraints", submission(spec)),
+        (
+            "update_job_results",
+            Command::UpdateJob { job: task.job, update: named, by: "ada".into() },
+        ),
         ("update_job", Command::UpdateJob { job: task.job, update, by: "ada".into() }),
         (
             "place_task_of_updated_job",
@@ -476,6 +483,12 @@ fn remote_spec(files: TreeRef) -> JobSpec {
         ..Remote::default()
     };
     JobSpec { remote: Some(Box::new(remote)), ..JobSpec::default() }
+}
+
+fn patterns_spec() -> JobSpec {
+    let mut spec = JobSpec::default();
+    spec.remote_mut().results_patterns = vec!["(?P<loss>.+)".into()];
+    spec
 }
 
 fn unfiltered_spec() -> JobSpec {
@@ -614,6 +627,7 @@ fn project_samples(
         ("submit_job_results", self::submission(logged)),
         ("submit_job_model", self::submission(model_spec())),
         ("submit_job_open_port", self::submission(open_port_spec())),
+        ("submit_job_patterns", self::submission(patterns_spec())),
         ("submit_job_unfiltered", self::submission(unfiltered_spec())),
         ("stop_asleep", Command::StopAsleep { attempt: "12.1.2".parse().unwrap() }),
         ("end_part_with_results", Command::EndPart { attempt, worker, epoch, ending }),

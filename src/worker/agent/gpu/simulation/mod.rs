@@ -68,7 +68,7 @@ impl Worker {
                 () = self.gpus.changed() => assert_eq!(self.gpus.guard(&self.started, true), []),
             }
             self.update();
-            for (attempt, outcome) in self.gpus.take_outcomes() {
+            for (attempt, outcome) in self.gpus.take_outcomes(&|_| false) {
                 self.end(attempt, outcome);
             }
             self.place();

@@ -20,6 +20,10 @@ pub fn write(dir: &Path, origin: &Origin) -> io::Result<()> {
     if !origin.log_history.is_empty() {
         create_private(&dir.join(history::FILE))?.write_all(origin.log_history.as_bytes())?;
     }
+    if !origin.results.is_empty() {
+        create_private(&dir.join(history::VALUES_FILE))?
+            .write_all(&serde_json::to_vec(&origin.results)?)?;
+    }
     create_private(&dir.join(FILE))?.write_all(&serde_json::to_vec(origin)?)
 }
 
@@ -44,6 +48,7 @@ pub fn read(dir: &AttemptDir, plan: &Plan, given: &GivenFiles, output: &Listing)
     let removed = given.removed_in(output).unwrap_or(origin.removed);
     Origin {
         log_history: History::read(dir).encode(),
+        results: dir.exit().and_then(|it| it.results).map(|it| it.values).unwrap_or(origin.results),
         setup: plan.setup.clone(),
         removed,
         ..origin

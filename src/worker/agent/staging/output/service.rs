@@ -51,6 +51,7 @@ impl OutputService {
     ) -> Result<(), ApiError> {
         let answer = async {
             let json = match request {
+                WorkerRequest::ReadResults(_) => unreachable!("it has a target of its own"),
                 WorkerRequest::Describe { max_files, path } => {
                     let describe =
                         move || Ok(self.describe(attempt, &location, max_files, Path::new(&path)));

@@ -121,7 +121,8 @@ impl Continuation {
         inputs: Vec<String>,
         mut submitted: FileTimes,
     ) -> std::io::Result<()> {
-        let Some(Origin { uploaded_at, edited, log_history, setup, removed, .. }) = &self.origin
+        let Some(Origin { uploaded_at, edited, log_history, results, setup, removed, .. }) =
+            &self.origin
         else {
             return Ok(());
         };
@@ -154,6 +155,7 @@ impl Continuation {
             edited,
             inputs,
             log_history: log_history.clone(),
+            results: results.clone(),
             setup: setup.clone(),
             removed: removed.clone(),
         };

@@ -44,7 +44,7 @@ pub struct Scanner {
 impl Record {
     pub fn read(dir: &AttemptDir) -> Record {
         dir.read_record(RECORD).unwrap_or_else(|| {
-            let started = dir.path().join("launch.json").metadata().and_then(|it| it.modified());
+            let started = dir.prepared_at();
             Record { watch: Watch::new(started.map_or(0, micros)), ..Record::default() }
         })
     }
