@@ -309,8 +309,11 @@ fn report_23_24_26_sweep_kills_leftovers_and_leaked_vram_is_not_offered() {
         let ghost = json!({ "pid": gone, "memory": 10u64 << 30, "ghost": true });
         state["gpus"][1]["processes"] = json!([ghost]);
     });
-    wait_until("the GPU waits", || gpus(&lab)[1].state == "OFFLINE");
-    assert!(gpus(&lab)[1].reason.as_ref().unwrap().contains("not yet freed"));
+    // The worker was suspended, so the GPU may first wait for a reading.
+    wait_until("the GPU waits for its VRAM", || {
+        let gpu = &gpus(&lab)[1];
+        gpu.state == "OFFLINE" && gpu.reason.as_ref().is_some_and(|it| it.contains("not yet freed"))
+    });
     driver.change(|state| state["gpus"][1]["processes"] = json!([]));
     wait_until("the GPU is healthy again", || gpus(&lab)[1].state == "HEALTHY");
 }

@@ -357,8 +357,14 @@ class Pages(GuideTest):
         self.job = self.submit("drigs submit --project --sweep")
         ann.output(self.job)
         self.assertEqual(follow("drigs results --sort").count("0.25"), 4)
-        ann.write({"train.py": "import os; os.makedirs('logs/0'); open('logs/0/metrics.csv', 'w').write('step,loss\\n1,0.25\\n')"})
-        ann.output(self.submit("drigs submit --project --results"))
+        log = "import os; os.makedirs('logs/0'); open('logs/0/metrics.csv', 'w').write('step,loss\\n1,0.25\\n')"
+        ann.write({"train.py": f"{log}; print('step 1: loss 0.125')"})
+        sweep, self.job = self.job, int(ann.drigs("submit", "--parsable", "--project", "--", "python", "train.py").stdout)
+        ann.output(self.job)
+        for example, value in ("drigs update 12 --results-pattern", "0.125"), ("drigs update 12 --results ", "0.25"):
+            follow(example)
+            wait_for(f"the value {value}", lambda value=value: value in ann.drigs("results", self.job).stdout)
+        self.job = sweep
         self.assertEqual(follow("drigs results 12 13").count("0.25"), 5)
         self.assertEqual(self.check(f"drigs results {self.submit('drigs rerun 12.3')}").count("0.01"), 3)
 
@@ -366,6 +372,7 @@ class Pages(GuideTest):
         self.job = self.submit("drigs rerun 12 --project")
         wait_for("the curves", lambda: ann.drigs("results", self.job).stdout.count("0.75 ") == 4)
         follow("drigs results 12 --sort-min", r"0\.5 +0\.01 +RUNNING")
+        follow("drigs results 12 --sort-min loss --group-by", r"0\.01 +2 +0\.5 ± 0")
         follow("drigs cancel")
         wait_for("the task to end", lambda: ann.json("inspect", self.job)["tasks"]["cancelled"] == 1)
         self.assertEqual(follow("drigs results 12 --curves").count("0.75"), 4)

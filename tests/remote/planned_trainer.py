@@ -1,4 +1,7 @@
-"""A job's program that logs the rows of `plan.json`: `planned_trainer.py TASK`. It fails after the first part, and writes the second when resumed."""
+"""A job's program that logs the rows of `plan.json`: `planned_trainer.py TASK`.
+
+It fails after the first part, and writes the second when it is resumed.
+"""
 
 import json
 import os

@@ -74,7 +74,8 @@ class TrueCurves(ClusterTest):
         axis = "step" if kind == "events" else rng.choice(["step", "epoch", "iter", "global_step"])
         folds = ["a", "b"][: 1 if kind in ("printed", "results file") else rng.randint(1, 2)]
         runs = [generate(rng, folds) for _ in TASKS]
-        plan = {"format": kind, "axis": axis, "rewrites": seed // 10 % 2, "tasks": {it: run[1] for it, run in zip(TASKS, runs, strict=True)}}
+        tasks = {it: run[1] for it, run in zip(TASKS, runs, strict=True)}
+        plan = {"format": kind, "axis": axis, "rewrites": seed // 10 % 2, "tasks": tasks}
         directory = self.cluster.cwd = Path(tempfile.mkdtemp(dir=self.cluster.dir))
         (directory / "plan.json").write_text(json.dumps(plan))
         for name in "event_writer.py", "planned_trainer.py":
@@ -137,7 +138,8 @@ class TrueCurves(ClusterTest):
             self.get(f"/v1/results?jobs={job}&min={name}")["tasks"],
             map(dataclasses.asdict, client.compare(str(job), min=name).tasks),
         ):
-            self.assertEqual([(it["best"]["value"], it["task_id"]) for it in tasks], sorted((it, f"{job}.{at}") for at, it in enumerate(best)))
+            ranked = sorted((it, f"{job}.{at}") for at, it in enumerate(best))
+            self.assertEqual([(it["best"]["value"], it["task_id"]) for it in tasks], ranked)
         for groups in (
             self.cluster.json("results", job, "--sort-min", name, "--group-by", "lr"),
             self.get(f"/v1/results?jobs={job}&min={name}&group_by=lr")["groups"],

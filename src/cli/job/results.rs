@@ -6,16 +6,14 @@ mod groups;
 
 use clap::Args;
 
-use self::columns::{Column, FIXED};
+use self::columns::{Column, FIXED, usage};
 use crate::job::lookup::JobArg;
 use crate::screen::csv;
 use crate::{Cell, Failure, Format, Screen, Session, Table};
 use drigs_client::api::results::compare::{
     self, Goal, MAX_WARNINGS, Mode, Row, View, private_notice,
 };
-use drigs_client::api::{
-    ApiError, ErrorKind, TaskView, json, output_files::OutputFilter, results::text,
-};
+use drigs_client::api::{TaskView, json, output_files::OutputFilter, results::text};
 use drigs_core::model::{Collect as _, Millis, Sort as _, counted};
 
 /// Maximum number of tasks, which all must be in memory to be sorted.
@@ -56,13 +54,13 @@ pub struct ResultsArgs {
     /// With --curves: use this step, such as epoch, for the curves that have it
     #[arg(long, value_name = "NAME", requires = "curves")]
     axis: Option<String>,
-    /// With --curves: add the moving mean over this share of each curve's points, such as 0.05
+    /// With --curves: add the moving mean over this share of the points, such as 0.05
     #[arg(long, value_name = "SHARE", requires = "curves", value_parser = share)]
     smooth: Option<f64>,
-    /// With --curves: add each point's attempt, and the points that a rollback has abandoned
+    /// With --curves: add each point's attempt, and the abandoned points
     #[arg(long, requires = "curves", conflicts_with = "group_by")]
     attempts: bool,
-    /// With --key: have the workers read the logs again, so that nothing is thinned
+    /// With --key: read the logs again, so that nothing is thinned
     #[arg(long, requires = "key", conflicts_with = "smooth")]
     all_points: bool,
 }
@@ -71,7 +69,6 @@ const EXAMPLES: &str = "\
 Examples:
   drigs results 12 --sort loss
   drigs results 12 13 --sort accuracy --reverse -o csv
-  drigs results 12 --sort-min val/loss --column lr --column val/loss
   drigs results 12 --sort-min val/loss --group-by lr
   drigs results 12 --curves --key loss -o csv
 
@@ -152,14 +149,6 @@ fn share(text: &str) -> Result<f64, &'static str> {
         .ok()
         .filter(|it| *it > 0.0 && *it <= 1.0)
         .ok_or("give a number above 0 and up to 1")
-}
-
-/// Blames `flag` for a name that is unknown or ambiguous.
-fn usage(flag: &str, error: ApiError) -> Failure {
-    match error.kind {
-        ErrorKind::Invalid => Failure::usage(format!("{flag}: {}", error.message)),
-        _ => error.into(),
-    }
 }
 
 /// Prints the tasks' problems. Returns whether no task has any value, although the caller may read them.

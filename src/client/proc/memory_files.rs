@@ -78,7 +78,7 @@ fn read(dir: PathBuf, file: &str) -> io::Result<Vec<u8>> {
             }
             Err(RecvTimeoutError::Disconnected) => break,
             Err(RecvTimeoutError::Timeout) => {
-                let stat = task.get().and_then(|it| super::read_stat(&it.join("stat")));
+                let stat = task.get().and_then(|it| super::stat_file::read_stat(&it.join("stat")));
                 sleeps += u32::from(stat.is_some_and(|it| matches!(it.state, 'D' | 'S')));
             }
         }

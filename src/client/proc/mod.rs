@@ -4,6 +4,7 @@
 //! kernel cuts a process's name after 15 bytes, even within a character.
 
 mod memory_files;
+mod stat_file;
 
 use std::{
     collections::HashMap,
@@ -23,6 +24,7 @@ pub use procfs_core::{
 };
 
 pub use self::memory_files::{read_memory_file, reading_cpu_time};
+use self::stat_file::read_stat;
 
 /// Returns the ids of all visible processes.
 pub fn pids() -> impl Iterator<Item = i32> {
@@ -141,13 +143,6 @@ fn path(pid: &dyn Display, file: &str) -> PathBuf {
 
 fn parse<T: FromRead>(pid: &dyn Display, file: &str) -> io::Result<T> {
     T::from_read(read_text(&path(pid, file))?.as_bytes()).map_err(io::Error::other)
-}
-
-/// Uses a single read, because it is called for every process. The buffer is much larger than the text.
-fn read_stat(path: &Path) -> Option<Stat> {
-    let mut text = [0; 2048];
-    let length = File::open(path).ok()?.read(&mut text).ok()?;
-    Stat::from_read(&text[..length]).ok()
 }
 
 fn numbered_entries(dir: &Path) -> impl Iterator<Item = i32> + use<> {

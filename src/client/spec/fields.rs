@@ -397,7 +397,7 @@ job_fields! {
             .key("results", Kind::Text, remote::relative_path)
             .write_some(|spec| Some(json!(spec.remote().results.as_ref()?)))
             .apply(|spec, path| spec.remote_mut().results = Some(path));
-        /// Regular expression whose named groups are results, as in 'loss: (?P<loss>\S+)'. It reads the output, or --results (repeatable).
+        /// Regular expression whose named groups are results, as in `loss: (?P<loss>\S+)`. It reads the output, or --results (repeatable).
         results_patterns: Vec<String> => repeated_flag(DATA, "--results-pattern REGEX", remote::results_pattern)
             .list_key("results_patterns", Kind::TextList, remote::results_pattern)
             .write_some(|spec| remote::text_list(&spec.remote().results_patterns))

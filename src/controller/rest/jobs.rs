@@ -94,6 +94,9 @@ pub(super) async fn list(
     let mut page =
         search::jobs(&*api, filter, query.search.as_deref(), Consistency::Linearizable).await?;
     if let Some(reason) = &query.reason {
+        if reason.is_empty() || !reason.bytes().all(|it| it.is_ascii_uppercase() || it == b'_') {
+            return Err(Problem::invalid("`reason` must be a code such as INFEASIBLE"));
+        }
         page.jobs.retain(|it| it.reason_code() == Some(reason));
         if page.jobs.len() > limit as usize {
             page.jobs.truncate(limit as usize);

@@ -61,9 +61,9 @@ fn vram_that_the_driver_reserves_is_not_shared_out() {
     lab.wait_for_state(jobs[2], TaskState::Running);
 }
 
-/// The leak is confirmed only some readings after the job's exit.
+/// VRAM that is not freed is no error that the card has reported.
 #[test]
-fn a_failed_job_that_leaks_vram_ends_as_a_gpu_fault() {
+fn a_failed_job_whose_vram_is_not_freed_keeps_its_own_error() {
     let lab = lab_with_gpus("simulated:1xT4");
     let driver = Driver::for_worker(&lab, "worker-1");
     let stop = lab.dir.path().join("stop");
@@ -74,6 +74,8 @@ fn a_failed_job_that_leaks_vram_ends_as_a_gpu_fault() {
     driver.change(|state| state["gpus"][0]["leaked"] = json!(8u64 << 30));
     std::fs::write(stop, "").unwrap();
     wait_until("the attempt has ended", || lab.task(job, 0).ended.is_some());
-    assert_eq!(lab.task(job, 0).ended.unwrap().reason, "GPU_FAULT");
-    assert_eq!(gpus(&lab)[0].state, "QUARANTINED");
+    assert_eq!(lab.task(job, 0).ended.unwrap().reason, "EXIT");
+    wait_until("the GPU waits for its VRAM", || {
+        gpus(&lab)[0].reason.as_ref().is_some_and(|it| it.contains("not yet freed"))
+    });
 }

@@ -59,6 +59,8 @@ class Trainers(ClusterTest):
             files = sorted(directory.rglob("*tfevents*"), key=lambda it: it.name)
             read = json.loads(subprocess.check_output([VENV / "bin/python", "-c", READ, *files], stderr=subprocess.DEVNULL))
             tagged = [(path, *it) for path, tags in zip(files, read, strict=True) for it in tags.items()]
+            # Lightning's placeholder is no result.
+            tagged = [it for it in tagged if it[1] != "hp_metric"]
             expected = join([(f"{path.parent.name}/{tag}" if tag == "epoch_loss" else tag, points) for path, tag, points in tagged])
             self.assertEqual(curves, expected)
         self.assertEqual([step for step, _ in curves[loss]], list(steps))

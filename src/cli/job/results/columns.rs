@@ -3,6 +3,7 @@
 use crate::Failure;
 use drigs_client::api::TaskView;
 use drigs_client::api::results::compare::{Row, choices};
+use drigs_client::api::{ApiError, ErrorKind};
 use drigs_core::model::Collect as _;
 
 /// The names of the other columns in CSV.
@@ -74,5 +75,13 @@ impl<'a> Key<'a> {
             Key::Parameter(name) if FIXED.contains(&name) => format!("parameters.{name}"),
             Key::Parameter(name) | Key::Result(name) => name.to_owned(),
         }
+    }
+}
+
+/// Blames `flag` for a name that is unknown or ambiguous.
+pub fn usage(flag: &str, error: ApiError) -> Failure {
+    match error.kind {
+        ErrorKind::Invalid => Failure::usage(format!("{flag}: {}", error.message)),
+        _ => error.into(),
     }
 }

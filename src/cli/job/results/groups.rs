@@ -1,7 +1,7 @@
 //! `drigs results --group-by`: prints the mean and the standard deviation of each group of tasks.
 
-use super::columns::{Column, Key};
-use super::{curves, usage};
+use super::columns::{Column, Key, usage};
+use super::curves;
 use crate::{Failure, Format, Screen, Session};
 use drigs_client::api::results::compare::{Mode, Row, View};
 use drigs_client::api::results::groups::{self, Group, MeanCurve, Statistics};

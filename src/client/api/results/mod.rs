@@ -6,17 +6,18 @@ mod curve;
 pub mod groups;
 mod join;
 mod patterns;
+mod record;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
 use serde_json::Number;
 
 pub use self::curve::{AXES, Curve, LINE_AXIS, MAX_POINTS, Point, prominence, select, thin_all};
 pub use self::join::{Joiner, prefixed_names};
 pub use self::patterns::Patterns;
+pub use self::record::{Start, TaskCurves};
 use drigs_core::model::{Collect as _, JobId};
 
 /// Maximum number of tasks in a [`CurveFilter`].
@@ -40,35 +41,6 @@ pub struct CurveFilter {
     pub key: Option<String>,
     /// Whether the workers read the logs again, so that nothing is thinned. It needs a key and a single task.
     pub all_points: bool,
-}
-
-/// The curves of a task. An attempt's *record*, which has its own points and those of the logs that it restored, has this form too.
-#[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct TaskCurves {
-    pub task_id: String,
-    /// The attempts that [`Point::origin`] refers to, oldest first. One that is known only from a restored log is empty.
-    pub attempts: Vec<String>,
-    /// Sorted by name and axis.
-    pub curves: Vec<Curve>,
-    /// Why curves or points are missing.
-    pub error: Option<String>,
-    /// Whether curves were left out, which the logs may still have.
-    #[serde(skip)]
-    pub lacks_curves: bool,
-    #[serde(skip)]
-    pub start: Start,
-}
-
-/// How the attempt of a record began.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Start {
-    /// The record is from a release that joined the curves on the worker, and kept no directories.
-    #[default]
-    Unrecorded,
-    /// It ran in a directory that may have had anything.
-    InPlace,
-    Afresh,
-    Resumed,
 }
 
 /// Returns those of a task's results that are [numbers](number).

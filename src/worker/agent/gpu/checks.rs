@@ -11,6 +11,8 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
+#[cfg(test)]
+use super::simulation::Machine;
 use crate::system::gpu::cuda::library::Error;
 use crate::system::gpu::cuda::probe::{Answer, Depth, Probe, Verdict, concerns_all_gpus, judge};
 use crate::system::gpu::snapshot::{GpuSnapshot, Modes};
@@ -20,7 +22,7 @@ use drigs_core::model::{Gpu, GpuUuid, Problem, ProblemKind};
 pub struct Checks {
     pub probe: Probe,
     #[cfg(test)]
-    pub simulated: Option<super::simulation::Machine>,
+    pub simulated: Option<Machine>,
     gpus: BTreeMap<GpuUuid, Check>,
 }
 

@@ -395,7 +395,7 @@ impl Gpus {
         self.failures.diagnose(&self.now(), &self.history, &self.checks, &self.releases, &is_urgent)
     }
 
-    /// See [`PendingFailures::take_delayed`].
+    /// See `PendingFailures::take_delayed`.
     pub fn take_delayed(&mut self) -> Vec<AttemptId> {
         self.failures.take_delayed(&self.snapshot.borrow())
     }

@@ -10,7 +10,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{log::GIVEN, source::Source};
+use super::source::Source;
 use crate::data::{attempt_dir::AttemptDir, results};
 use drigs_core::model::Collect as _;
 
@@ -20,6 +20,8 @@ pub const FILE: &str = "log-history.json";
 pub const GIVEN_FILE: &str = "given-logs.json";
 /// Name of the file with the last values of the attempt that this one continues.
 pub const VALUES_FILE: &str = "earlier-results.json";
+/// The position of what a log had before the job, such as uploaded lines. Its values are not the job's.
+pub const GIVEN: usize = usize::MAX - 1;
 const MAX_LIKELY_LOGS: usize = 200;
 const MAX_FILE_BYTES: u64 = 8 << 20;
 /// Number of bytes at each end of a marked part that are compared.

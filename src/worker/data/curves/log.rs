@@ -9,7 +9,7 @@ use std::{
 
 use super::{
     events::{self, Record},
-    history::Mark,
+    history::{GIVEN, Mark},
     section::{Budget, Section},
     source::Source,
     table::Table,
@@ -20,8 +20,6 @@ use drigs_core::model::Collect as _;
 
 /// The position of this attempt among those that have written sections.
 pub const CURRENT: usize = usize::MAX;
-/// The position of what a log had before the job, such as uploaded lines. Its values are not the job's.
-pub const GIVEN: usize = usize::MAX - 1;
 /// The size of one read of text. A longer line is skipped.
 const MAX_LINE_BYTES: u64 = 64 << 10;
 const MAX_DOCUMENT_BYTES: u64 = 32 << 20;
