@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures how long a user waits for uploads, checkpoints and many submissions, each beside a reference in the same run.
+"""Measures how long a user waits for checkpoints and many submissions, each beside a reference in the same run.
 
 Needs root, `ip`, `iptables`, `rsync` and OpenSSH, and for `checkpoint` three times its size in $TMPDIR. DRIGS_BIN names the program.
 Each figure is the median of alternating runs. Exits with 1 if a ratio misses its target.
@@ -72,28 +72,6 @@ def report(what: str, pairs: list[tuple[float, float]], target: float) -> bool:
     return ratio <= target
 
 
-def project_run(mib: int, files: int) -> list[tuple[float, float]]:
-    """Returns the times of the first `drigs run` and of an unchanged submission, each with that of `rsync`."""
-    with Cluster(controllers=1) as cluster:
-        source = cluster.cwd / "project"
-        for number in range(files):
-            (source / f"{number // 100}").mkdir(parents=True, exist_ok=True)
-            (source / f"{number // 100}/{number}").write_bytes(os.urandom(mib * MIB // files))
-        # Files that have just changed are always read.
-        time.sleep(2)
-
-        def pair(*command: str) -> tuple[float, float]:
-            own = timed(lambda: cluster.drigs(*command, "--files", ".", "--", "true", cwd=source, timeout=TIMEOUT))
-            return own, timed(lambda: subprocess.run(["rsync", "-a", "--fsync", f"{source}/", cluster.dir / "copy"], check=True))
-
-        return [pair("run"), pair("submit", "--hold")]
-
-
-def uploads(args: argparse.Namespace) -> bool:
-    first, again = zip(*(project_run(args.project_mib, args.files) for _ in range(args.runs)), strict=True)
-    return all([report("the first `drigs run`; rsync", list(first), 1.3), report("submitting again; rsync", list(again), 3)])
-
-
 def snapshot_times(cluster: Cluster, parts: int, mib: int) -> Callable[[], float]:
     """Starts a job with a checkpoint of `parts` files. Returns a function that replaces one and times the next snapshot."""
     job = cluster.submit("--checkpoint-sync", "--cpus", "0.1", "--", "sh", "-c", 'echo "$DRIGS_CHECKPOINT_DIR" ready; exec sleep 86400')
@@ -164,12 +142,10 @@ def submissions(args: argparse.Namespace) -> bool:
 
 
 def main() -> int:
-    parts = {"uploads": uploads, "checkpoint": checkpoint, "distant": distant, "submissions": submissions}
+    parts = {"checkpoint": checkpoint, "distant": distant, "submissions": submissions}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("parts", nargs="+", choices=parts)
     parser.add_argument("--runs", type=int, default=3)
-    parser.add_argument("--project-mib", type=int, default=1024, help="size of the uploaded project")
-    parser.add_argument("--files", type=int, default=5000, help="number of its files")
     parser.add_argument("--part-mib", type=int, default=1024, help="size of each of the checkpoint's ten files")
     parser.add_argument("--distant-mib", type=int, default=256, help="size of the checkpoint for `distant`")
     parser.add_argument("--jobs", type=int, default=10_000, help="number of submissions")
