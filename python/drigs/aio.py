@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import functools
+import itertools
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -13,23 +13,32 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
+async def in_thread(call: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+    # Importing asyncio takes half as long as the rest of this package, and a caller with an event loop has already done so.
+    import asyncio
+
+    return await asyncio.to_thread(call, *args, **kwargs)
+
+
 def _later(
     call: Callable[Concatenate[Client, P], T],
 ) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]:
     @functools.wraps(call)
     async def later(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return await asyncio.to_thread(call, self.client, *args, **kwargs)
+        return await in_thread(call, self.client, *args, **kwargs)
 
     return later
 
 
-def _each(call: Callable[Concatenate[Client, P], Iterator[T]]) -> Callable[Concatenate[AsyncClient, P], AsyncIterator[T]]:
+def _each(call: Callable[Concatenate[Client, P], Iterator[T]], batch: int = 1) -> Callable[Concatenate[AsyncClient, P], AsyncIterator[T]]:
+    """Each switch to a thread fetches `batch` items, unless the call would wait for them."""
+
     @functools.wraps(call)
     async def each(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
         items = call(self.client, *args, **kwargs)
-        end = object()
-        while (item := await asyncio.to_thread(next, items, end)) is not end:
-            yield item  # type: ignore[misc]  # It is no `end`.
+        while taken := await in_thread(list, itertools.islice(items, 1 if kwargs.get("follow") else batch)):
+            for item in taken:
+                yield item
 
     return each
 
@@ -59,7 +68,7 @@ class AsyncClient:
     compare = _later(Client.compare)
     mean_curves = _later(Client.mean_curves)
     wait = _later(Client.wait)
-    logs = _each(Client.logs)
+    logs = _each(Client.logs, batch=10_000)
     explain = _later(Client.explain)
     cancel = _later(Client.cancel)
     hold = _later(Client.hold)

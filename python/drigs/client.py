@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
-import getpass
 import os
 import shlex
 import time
@@ -13,7 +12,7 @@ import uuid
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
-from pathlib import Path, PurePath
+from pathlib import Path, PurePath, PurePosixPath
 from typing import Any, cast
 from urllib.parse import quote
 
@@ -21,18 +20,18 @@ from drigs import laptop
 from drigs.batch import Submission, submit_all
 from drigs.context import Origin, with_context
 from drigs.download import Artifact, extract, reporting_interruption, unchanged
-from drigs.errors import DrigsError, JobFailed, NotFound, Unavailable, Unreachable
-from drigs.login import SavedUrls, saved_login
+from drigs.errors import DrigsError, JobFailed, NotFound, Unavailable, Unreachable, warn
+from drigs.login import SavedUrls, present_user, saved_login
 from drigs.models import ComputeDevice, Ended, Job, JobStatus, WorkerInfo, read
 from drigs.names import is_name, job_of, source_with_id, with_ids
-from drigs.projects import Dataset, is_project, origin_of, with_project
+from drigs.projects import Dataset, is_project, with_project
 from drigs.results import Comparison, MeanCurve, TaskCurves, TaskResult
-from drigs.selection import Selection
+from drigs.selection import Selection, top_of
 from drigs.services import Service
 from drigs.spec import Work, command_words, job_file, with_settings, with_time_texts
-from drigs.transport import EVENTS, QUIET, Query, Transport, events
-from drigs.upload import Archive, Files, Paths, StrPath, path_list
-from drigs.upload_checks import job_warnings
+from drigs.transfers import Transfers
+from drigs.transport import EVENTS, QUIET, Query, Transport, event_lines, is_relayed, text_lines
+from drigs.upload import Files, Paths, StrPath, Upload, path_list, select
 
 DEFAULT_URL = "http://127.0.0.1:8000"
 #: Seconds that one call waits for a job's end. The server allows 60.
@@ -77,6 +76,7 @@ class Client:
         self._is_laptop = laptop.is_laptop()
         urls = url.split(",") if isinstance(url, str) else url
         self._transport = Transport(urls, token, ca, 30.0 if timeout is None else timeout, proxy)
+        self._transfers = Transfers(self._transport)
         if token and token == login.get("token"):
             self._transport.saved = SavedUrls(login)
 
@@ -262,7 +262,7 @@ class Client:
             files = self._take_files(job)
             files = files if isinstance(files, Files) or not files else path_list(files)
             if repr(files) not in uploads:
-                uploads[repr(files)] = self._uploaded(files, job, depth=1)
+                uploads[repr(files)] = self._uploaded(files, job)
             self._place(job, uploads[repr(files)][0], is_rerun=False)
             submissions.append(_submission(job, *uploads[repr(files)], f"{key}/{index}"))
         self._warn_of_earlier_attempts(source for it in submissions for source in _texts(it.job.get("inputs") or ()))
@@ -279,18 +279,14 @@ class Client:
         if self._is_laptop:
             laptop.check_settings(job)
             for message in laptop.check_files(job, bool(files or is_project(job) or job.get("files_handle"))):
-                warnings.warn(message, stacklevel=3)
-        return with_project(files, job, depth=1) if is_project(job) else files
+                warn(message)
+        return with_project(files, job) if is_project(job) else files
 
-    def _uploaded(self, files: Files | Paths | None, job: Mapping[str, Any], depth: int) -> tuple[Files | None, dict[str, Any]]:
-        """Uploads `files` unless that is done, and also returns the keys that record their origin. `depth` is as for `_archive`."""
+    def _uploaded(self, files: Files | Paths | None, job: Mapping[str, Any]) -> tuple[Files | None, dict[str, Any]]:
+        """Uploads `files` unless that is done, and also returns the keys that record their origin."""
         if isinstance(files, Files):
             return files, {}
-        if not files:
-            return None, {}
-        paths = path_list(files)
-        archive = self._archive(paths, job, depth=depth)
-        return self._post_files(archive), origin_of(paths, archive.selection, job)
+        return self._upload(path_list(files), job, is_project(job)) if files else (None, {})
 
     def _place(self, job: dict[str, Any], files: Files | None, is_rerun: bool) -> None:
         """Tells a job where it runs in its upload."""
@@ -302,7 +298,7 @@ class Client:
     ) -> str:
         job = with_ids(job, self._id)
         self._warn_of_earlier_attempts(job.get("inputs"))
-        uploaded, origin = self._uploaded(files, job, depth=2)
+        uploaded, origin = self._uploaded(files, job)
         self._place(job, uploaded, is_rerun=path.endswith("/rerun"))
         answer = self._post_job(path, _submission(job, uploaded, origin, key or str(uuid.uuid4())), strict, **query)
         for warning in answer.get("warnings", ()):
@@ -496,41 +492,45 @@ class Client:
 
         Of several ranks or nodes, the default is the first. `all_ranks` merges them, with `[N] ` before each line. `timestamps` are UTC.
         """
-        job = self._id(job)
         view = {"rank": rank, "node": node, "all_ranks": all_ranks or None, "timestamps": timestamps or None}
+        for lines in self._outputs(self._id(job), follow, tail, attempt, view):
+            yield from lines
+
+    def _outputs(self, job: str, follow: bool, tail: int | None, attempt: int | None, view: Query) -> Iterator[list[str]]:
+        """Yields lists of lines, because each generator that a single line passes costs as much as reading it."""
         if not follow or attempt is not None:
             yield from self._output(job, follow, tail, attempt, view)
             return
         shown = 0
         while (found := self._next_attempt(job, shown)) is not None:
             number, is_finished = found
-            yield from self._output(job, follow, None if shown else tail, None if is_finished and not shown else number, view)
+            yield from self._output(job, not is_finished, None if shown else tail, None if is_finished and not shown else number, view)
             shown = max(number, 1)
 
-    def _output(self, job: str | Job, follow: bool, tail: int | None, attempt: int | None, view: Query) -> Iterator[str]:
+    def _output(self, job: str | Job, follow: bool, tail: int | None, attempt: int | None, view: Query) -> Iterator[list[str]]:
         """That of one attempt: the latest, unless `attempt` names one."""
         query = {"tail": tail, "attempt": attempt, **view, "follow": follow or None}
-        seen = 0
+        # Plain text is much faster than events, but has no signs of life, and merges ranks differently.
+        seen, is_text = 0, not follow and not view["all_ranks"]
         while True:
             try:
-                answer = self._transport.open("GET", _path(job, "logs"), query=query, headers=EVENTS, silence=QUIET)
+                answer = self._transport.open("GET", _path(job, "logs"), query=query, headers={} if is_text else EVENTS, silence=QUIET)
             except Unavailable:
                 # Also said of a job that runs, but has not printed anything yet.
                 if not follow or self._task(job)["status"] != JobStatus.RUNNING:
                     raise
                 continue
-            skipped = seen
-            with answer:
-                for event, line in events(answer):
-                    if event == "end":
-                        return
-                    if event == "broken":
-                        break
-                    if skipped:
-                        skipped -= 1
-                        continue
-                    seen += 1
-                    yield line
+            with answer, contextlib.suppress(EOFError):
+                # Behind a proxy that uses HTTP/1.0, only the last event shows that the output is complete.
+                if is_text and is_relayed(answer):
+                    is_text = False
+                    continue
+                received = 0
+                for lines in text_lines(answer) if is_text else event_lines(answer):
+                    yield lines[seen - received :]
+                    received += len(lines)
+                    seen = max(seen, received)
+                return
             if tail is not None:
                 # Nobody could say where the last lines began.
                 raise Unreachable(f"the log stream of job {job} was interrupted and cannot resume with `tail`; call logs() again")
@@ -632,20 +632,18 @@ class Client:
         return cast("dict[str, Any]", self._json("GET", "/v1/utilization", query=query))
 
     def upload(self, paths: Paths) -> Files:
-        """Uploads files and directories for `submit(files=…)`, except those that Git ignores. Sends all of their bytes each time."""
-        return self._post_files(self._archive(paths, {"execution": {"env": with_context({}, None, None)}}))
+        """Uploads files and directories for `submit(files=…)`, except those that Git ignores."""
+        return self._upload(path_list(paths), {"execution": {"env": with_context({}, None, None)}}, None)[0]
 
-    def _archive(self, paths: Paths, job: Mapping[str, Any], depth: int = 0) -> Archive:
-        """`depth` is the number of calls between this one and the public method."""
-        archive = Archive(paths, depth)
-        for message in job_warnings(job, archive.selection, self._is_laptop):
-            warnings.warn(message, stacklevel=3 + depth)
-        return archive
+    def _upload(self, paths: list[str], job: Mapping[str, Any], is_project: bool | None) -> tuple[Files, dict[str, Any]]:
+        top = top_of(Path(os.path.abspath(it)) for it in paths)
+        place = {"top": str(top), "subdirectory": Path.cwd().relative_to(top).as_posix()}
+        upload = select(paths, job, is_project, self._is_laptop, self._transfers)
+        return read(Files, {**(upload.stored or self._post_files(upload)), **place}), upload.origin
 
-    def _post_files(self, archive: Archive) -> Files:
+    def _post_files(self, upload: Upload) -> Any:
         query, headers = {"user": present_user()}, {"Content-Type": TAR}
-        answer, top = self._json("POST", "/v1/files", content=archive, query=query, headers=headers, silence=QUIET), archive.selection.top
-        return read(Files, {**answer, "top": str(top), "subdirectory": Path.cwd().relative_to(top).as_posix()})
+        return self._json("POST", "/v1/files", content=upload, query=query, headers=headers, silence=QUIET)
 
     def artifacts(
         self, job: str | Job, path: StrPath = "", *, checkpoint: bool = False, attempt: int | None = None, node: int | None = None
@@ -694,7 +692,12 @@ class Client:
     def _extract(self, job: str | Job, selection: Query, directory: StrPath, overwrite: bool) -> None:
         route, query = _path(job, "artifacts", "download"), {**selection, **_owner_query(job), "format": "tar"}
         name = f"warnings-{uuid.uuid4()}"
+        is_direct = self._transfers.is_direct()
         with self._transport.open("GET", route, query=query, headers={"Drigs-Warnings-File": name}, silence=QUIET) as response:
+            if is_direct:
+                # The response has shown that the files exist, and has brought the cluster's warnings.
+                response.close()
+                return self._copy(job, selection, directory, overwrite, response.headers.get_all("Drigs-Warning", []))
             upload, has_tasks = response.headers["Drigs-Upload"], response.headers["Drigs-Array"] == "true"
 
             def edits(extracted: Path, different: list[Path]) -> list[Path]:
@@ -714,6 +717,14 @@ class Client:
             names = ", ".join(repr(it.as_posix()) for it in kept)
             raise FileExistsError(f"kept your different {names}, because the job's version {cause}; to replace them, pass overwrite=True")
 
+    def _copy(self, job: str | Job, selection: Query, directory: StrPath, overwrite: bool, reported: list[str]) -> None:
+        flags = [f"--{it}={selection[it]}" for it in ("attempt", "node") if selection.get(it) is not None] + ["--overwrite"] * overwrite
+        place = {"checkpoint": "--checkpoint", "code": "--from=code"}.get(str(selection["kind"]), "--from=store")
+        # Without a final `/.`, a directory keeps its name.
+        source = f"{self._id(job)}:{PurePosixPath(str(selection.get('path', '')))}"
+        Path(directory).mkdir(parents=True, exist_ok=True)
+        self._transfers.download("cp", place, *flags, "--", source, str(Path(directory).absolute()), reported=reported)
+
     def create_dataset(
         self,
         name: str,
@@ -727,7 +738,11 @@ class Client:
         """Creates a dataset, or its next version, from exactly one source, like `drigs dataset create`."""
         if [path, from_job, command, worker_path].count(None) != 3:
             raise ValueError("give exactly one of `path`, `from_job`, `command` and `worker_path`")
-        handle = None if path is None else self._post_files(Archive(Selection.whole(Path(path)), -1)).handle
+        if path is not None and self._transfers.is_direct():
+            os.stat(path)
+            created = self._transfers.run("dataset", "create", *["--shared"] * shared, "--", name, os.fspath(path))["id"]
+            return next(it for it in self.datasets() if created.items() <= vars(it).items())
+        handle = None if path is None else self._post_files(Upload.of(Selection.whole(Path(path))))["handle"]
         from_job = None if from_job is None else source_with_id(str(from_job), self._id)
         self._warn_of_earlier_attempts(from_job)
         source = {"files_handle": handle, "from_job": from_job, "command": command, "worker_path": worker_path}
@@ -741,6 +756,8 @@ class Client:
 
     def download_dataset(self, name: str, directory: StrPath) -> None:
         """Copies the files of `[USER/]NAME[@VERSION]` into `directory`, like `drigs dataset download`."""
+        if self._transfers.is_direct():
+            return self._transfers.download("dataset", "download", "--", name, str(Path(directory).absolute()))
         path = f"/v1/datasets/{quote(name, safe='')}/download"
         with self._transport.open("GET", path, query={"default_user": present_user()}, silence=QUIET) as response:
             extract(response, Path(directory))
@@ -867,10 +884,3 @@ def _texts(values: str | Job | Iterable[str | Job]) -> list[str]:
 def _stored(path: StrPath, checkpoint: bool, attempt: int | None, node: int | None) -> dict[str, str | int | None]:
     """Returns the query parameters that select stored files."""
     return {"path": _posix(path), "kind": "checkpoint" if checkpoint else None, "attempt": attempt, "node": node}
-
-
-def present_user() -> str | None:
-    try:
-        return getpass.getuser()
-    except (OSError, KeyError, ImportError):  # In a container nobody may have a name.
-        return None

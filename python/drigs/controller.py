@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import os
 import secrets
@@ -18,6 +17,7 @@ from types import TracebackType
 from typing import Any
 
 from drigs import hardware, program
+from drigs.aio import in_thread
 from drigs.client import Client
 from drigs.errors import Conflict, DrigsError, NotFound
 from drigs.execution import ExecutionBackend
@@ -159,13 +159,13 @@ class LocalController(Client):
         return sum(1 for _ in self.jobs(active=True))
 
     async def async_step(self) -> int:
-        return await asyncio.to_thread(self.step)
+        return await in_thread(self.step)
 
     async def start_async(self) -> None:
-        await asyncio.to_thread(self.start)
+        await in_thread(self.start)
 
     async def stop_async(self) -> None:
-        await asyncio.to_thread(self.stop)
+        await in_thread(self.stop)
 
     def __enter__(self) -> LocalController:
         return self

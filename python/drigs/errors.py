@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import sys
+import warnings
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -66,6 +69,14 @@ class JobFailed(DrigsError):
 
     def __reduce__(self) -> tuple[type[JobFailed], tuple[Job, str]]:
         return type(self), (self.job, self.output)
+
+
+def warn(message: str) -> None:
+    """Gives a warning at the line that called this package."""
+    frame, level = sys._getframe(), 1
+    while frame.f_back and os.path.dirname(frame.f_code.co_filename) == os.path.dirname(__file__):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(message, stacklevel=level)
 
 
 def of_status(status: int, detail: str, retry_after: float) -> ApiError:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import getpass
 import json
 import os
 import re
@@ -124,6 +125,13 @@ def job_defaults() -> dict[str, str]:
     if found.get("placement", "same-path") not in ("same-directory", "same-path"):
         raise ValueError(f"{_config_path()} has an invalid `placement`; use same-directory or same-path")
     return found
+
+
+def present_user() -> str | None:
+    try:
+        return getpass.getuser()
+    except (OSError, KeyError, ImportError):  # In a container nobody may have a name.
+        return None
 
 
 def _config_path() -> Path:

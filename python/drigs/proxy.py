@@ -19,6 +19,7 @@ class Proxy:
         parts = urlsplit(url if "://" in url else f"http://{url}")
         if parts.scheme != "http" or not parts.hostname:
             raise ValueError("the proxy URL is not valid; use the form http://[USER:PASSWORD@]HOST:PORT")
+        self.url = parts.geturl()
         self._address = (parts.hostname, parts.port or 80)
         credentials = base64.b64encode(unquote(f"{parts.username}:{parts.password or ''}").encode()).decode()
         self._authorization = f"Proxy-Authorization: Basic {credentials}\r\n" if parts.username else ""

@@ -1,4 +1,4 @@
-"""Selects the files of an upload, as `src/client/spec/files/selection.rs` does, but always leaves out virtual environments."""
+"""Selects the files of an upload, as `src/client/spec/files/selection.rs` does, for a wheel without the program."""
 
 from __future__ import annotations
 
@@ -24,8 +24,7 @@ class Selection:
         self.left_out: dict[Path, tuple[Path, str]] = {}
         self.warnings: list[str] = []
         given = list(map(Path, map(os.path.abspath, paths)))
-        #: The directory to which names are relative: the highest path that contains the current directory, or else that.
-        self.top = here = min((it for it in given if Path.cwd().is_relative_to(it)), default=Path.cwd())
+        here = top_of(given)
         #: The names of all directories, with and without files.
         self.directories = {Path.cwd().relative_to(here)}
         named = [(it, it.relative_to(here if it.is_relative_to(here) else it.parent)) for it in given]
@@ -137,6 +136,12 @@ class Selection:
                 else:
                     pending.append((path, name, git.enter(rules, path, self.warnings), own))
         return files, left_out
+
+
+def top_of(paths: Iterable[Path]) -> Path:
+    """Returns the directory to which names are relative: the highest of `paths` that contains the current directory, or else that."""
+    here = Path.cwd()
+    return min((it for it in paths if here.is_relative_to(it)), default=here)
 
 
 def _precomposed(directory: Path, name: str) -> str:

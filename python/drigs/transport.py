@@ -6,6 +6,7 @@ import contextlib
 import http.client
 import ipaddress
 import json
+import os
 import re
 import ssl
 import time
@@ -55,6 +56,7 @@ class Answer(NamedTuple):
 
     said: Any
     next_cursor: str | None
+    is_relayed: bool
 
 
 class Transport:
@@ -63,6 +65,7 @@ class Transport:
         self.urls = [_checked(url) for url in urls]
         self.saved: SavedUrls | None = None
         self.token = token
+        self.ca = ca and os.path.abspath(ca)
         if token and PINNED_TOKEN.fullmatch(token) and (plain := [url for url in self.urls if _leaves_in_plain_text(url)]):
             raise ValueError(f"this token's cluster uses TLS, so it is not sent to {plain[0]}; write https://, and {CA_REMEDY}")
         self.patience = patience
@@ -237,13 +240,22 @@ def _checked(url: str) -> str:
     return url
 
 
+def is_loopback(host: str) -> bool:
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return host == "localhost"
+    return address.is_loopback or address.is_unspecified
+
+
+def is_relayed(answer: http.client.HTTPResponse) -> bool:
+    """Whether a reverse proxy has passed the answer on. A controller sends neither header."""
+    return "Server" in answer.headers or "Via" in answer.headers
+
+
 def _leaves_in_plain_text(url: str) -> bool:
     parts = urlsplit(url)
-    try:
-        address = ipaddress.ip_address(parts.hostname or "")
-    except ValueError:
-        return parts.scheme == "http" and parts.hostname != "localhost"
-    return parts.scheme == "http" and not (address.is_loopback or address.is_unspecified)
+    return parts.scheme == "http" and not is_loopback(parts.hostname or "")
 
 
 def _said(query: Query) -> dict[str, str]:
@@ -255,7 +267,7 @@ def _whole(answer: http.client.HTTPResponse) -> Answer:
     with answer:
         text = answer.read()
     try:
-        return Answer(None if answer.status == 204 else json.loads(text), answer.headers.get("X-Next-Cursor"))
+        return Answer(None if answer.status == 204 else json.loads(text), answer.headers.get("X-Next-Cursor"), is_relayed(answer))
     except ValueError as error:
         raise http.client.HTTPException(f"the response is not valid JSON: {error}") from error
 
@@ -269,19 +281,36 @@ def _problem(answer: http.client.HTTPResponse) -> tuple[str, str | None]:
         return text.strip() or f"{answer.status} {answer.reason}", None
 
 
-def events(answer: http.client.HTTPResponse) -> Iterator[tuple[str, str]]:
-    """Each event's name and data. Ends early where the connection does."""
-    event, data = "message", None
+def event_lines(answer: http.client.HTTPResponse) -> Iterator[list[str]]:
+    """Yields lists of the output lines in server-sent events. Raises `EOFError` unless the event `end` follows them."""
+    for text in _blocks(answer, b"\n\n"):
+        # Each event has at most one line of data. Comments keep the connection alive.
+        text, found, rest = f"\n{text}".partition("\nevent: ")
+        yield re.findall("\ndata: ?(.*)", text)
+        if found:
+            if rest.startswith("end\n"):
+                return
+            break
+    raise EOFError
+
+
+def text_lines(answer: http.client.HTTPResponse) -> Iterator[list[str]]:
+    """Like `event_lines`, for plain text. As the server does for events, drops text that a carriage return overwrites."""
+    for text in _blocks(answer, b"\n", keeps_rest=True):
+        lines = text.removesuffix("\n").split("\n")
+        yield [it.rstrip("\r").rpartition("\r")[2] for it in lines] if "\r" in text else lines
+
+
+def _blocks(answer: http.client.HTTPResponse, end: bytes, keeps_rest: bool = False) -> Iterator[str]:
+    """Yields the text that has arrived, up to the last `end`. Raises `EOFError` if the connection fails."""
+    pending = bytearray()
     try:
-        for raw in answer:
-            name, _, value = raw.decode(errors="replace").rstrip("\r\n").partition(":")
-            value = value.removeprefix(" ")
-            if name == "event":
-                event = value
-            elif name == "data":
-                data = value
-            elif not name and not value and (data is not None or event != "message"):
-                yield event, data or ""
-                event, data = "message", None
-    except (OSError, http.client.HTTPException):
-        return
+        while data := answer.read1(1 << 16):
+            pending += data
+            if (found := pending.rfind(end, -len(data) - 1)) >= 0:
+                yield pending[: found + len(end)].decode(errors="replace")
+                del pending[: found + len(end)]
+    except (OSError, http.client.HTTPException) as error:
+        raise EOFError from error
+    if pending and keeps_rest:
+        yield pending.decode(errors="replace")

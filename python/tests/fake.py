@@ -18,7 +18,7 @@ class Request(NamedTuple):
 
 class Fake:
     """Gives one of `answers` after another: (status, body) or (status, body, headers), where a body is text or JSON. None hangs
-    up instead.
+    up instead. It has no gRPC port, so files arrive over HTTP.
     """
 
     def __init__(self, *answers: tuple[Any, ...] | None, certificate: tuple[str, str] | None = None) -> None:
@@ -28,6 +28,11 @@ class Fake:
 
         class Handler(BaseHTTPRequestHandler):
             def answer(self) -> None:
+                if self.path == "/v1/cluster":
+                    self.send_response(200)
+                    self.end_headers()
+                    self.wfile.write(b'{"members": []}')
+                    return
                 body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
                 while self.headers.get("Transfer-Encoding") == "chunked":
                     chunk = self.rfile.read(int(self.rfile.readline(), 16) + 2)[:-2]

@@ -1,4 +1,4 @@
-"""The Python client and `drigs submit --files` select the same files as Git, and warn about the same things."""
+"""The Python client, with and without the program, and `drigs submit --files` select the same files as Git, and warn alike."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import shutil
 import subprocess
 import tempfile
 import unittest
+import warnings
 from pathlib import Path
 from unittest import mock
 
@@ -19,7 +20,7 @@ from drigs import ignore, program
 from drigs.errors import Invalid
 from drigs.links import Links
 from drigs.selection import Selection
-from drigs.upload_checks import job_warnings
+from drigs.upload import select
 
 SEEDS = 200 if os.environ.get("DRIGS_TEST_EXTENDED") else 2
 NAMES = "a b ab a1 B .env x.pt y.log data logs é {a,b} #a !a - ] [a] * a\\".split() + ["a b", "a ", " a", "a\r", "a\nb", "\udcff"]
@@ -76,6 +77,9 @@ class Files(unittest.TestCase):
 
     def setUp(self) -> None:
         self.cluster = local.controller().environment
+        self.assertIsNotNone(program.own())
+        self.transfers = local.controller()._transfers
+        self.enterContext(mock.patch.object(self.transfers, "is_direct", return_value=False))
         stack = contextlib.ExitStack()
         self.addCleanup(stack.close)
         self.top = Path(stack.enter_context(tempfile.TemporaryDirectory())).resolve()
@@ -95,14 +99,18 @@ class Files(unittest.TestCase):
         return done
 
     def check(self, paths: str, expected: set[str] | str | None, warning: str | None = "", command: str = "true", **env: str) -> None:
-        """Checks the files and warnings of both clients. An empty `warning` means none, and None means any."""
-        selection = Selection(paths.split())
+        """Checks the files and warnings of all clients. An empty `warning` means none, and None means any."""
         job = {"execution": {"entrypoint": command, "env": env}}
-        warnings = [*selection.warnings, *Links(selection).warnings(), *job_warnings(job, selection)]
+        found = []
+        # Only the program looks for the originals that a job would import.
+        for path in [program.own(), *([] if "editable install" in (warning or "") or "PYTHONPATH" in env else [None])]:
+            with mock.patch("drigs.program.own", return_value=path), warnings.catch_warnings(record=True, action="always") as caught:
+                upload = select(paths.split(), job, None, False, self.transfers)
+            found.append((f"Python with {path}", map(str, upload.files), "\n".join(str(it.message) for it in caught)))
         flags = [*(f"--files={it}" for it in paths.split()), *(f"--env={name}={value}" for name, value in env.items())]
         done = self.dry_run("--output=json", *flags, "--", "sh", "-c", command)
         sent = [it["path"] for it in json.loads(done.stdout)["files"]["sent"]]
-        for client, names, text in ("Python", map(str, selection.files), "\n".join(warnings)), ("CLI", sent, done.stderr):
+        for client, names, text in *found, ("CLI", sent, done.stderr):
             if expected is not None:
                 wanted = expected.split() if isinstance(expected, str) else expected
                 self.assertEqual(*({it.replace("\udcff", "\ufffd") for it in side} for side in (names, wanted)), client)

@@ -15,7 +15,8 @@ from unittest import mock
 import drigs
 from drigs.download import extract
 from drigs.proxy import is_direct
-from drigs.upload import Archive
+from drigs.selection import Selection
+from drigs.upload import Upload
 
 
 def member(name: str, link: str = "", size: int = 0) -> bytes:
@@ -75,7 +76,7 @@ class Transfers(unittest.TestCase):
                 Path(root, name).touch()
             Path(root, ".gitignore").write_text(".*\r\n*.py[cod]\n/data\nlogs/\n*.pt\n!best.pt\n")
             with self.assertWarnsRegex(UserWarning, "virtual environment"):
-                data = b"".join(Archive(root))
+                data = b"".join(Upload.of(Selection([root])))
             with tarfile.open(fileobj=io.BytesIO(data)) as archive:
                 self.assertEqual([name.partition("/")[2] for name in archive.getnames()], ["best.pt", "src/data/x"])
 

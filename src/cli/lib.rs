@@ -189,6 +189,9 @@ enum Command {
     /// Connect stdin and stdout to a job's SSH server, as ssh's ProxyCommand
     #[command(hide = true)]
     SshProxy { host: String },
+    /// Upload the files that the Python client describes on stdin
+    #[command(hide = true)]
+    PythonUpload,
     /// Forward local ports to a running job
     PortForward(port_forward::PortForwardArgs),
     /// List services and their URLs
@@ -457,6 +460,7 @@ async fn dispatch(command: Command, mut session: Session<'_>) -> Result<(), Fail
         Command::Exec(args) => exec::run(args, session).await,
         Command::Ssh(args) => ssh::run(args, session).await,
         Command::SshProxy { host } => ssh_proxy::run(&host, session).await,
+        Command::PythonUpload => submit::upload_for_python(session).await,
         Command::PortForward(args) => port_forward::run(args, session).await,
         Command::Services(args) => services::run(args, session).await,
         Command::Cp(args) => cp::run(args, session).await,

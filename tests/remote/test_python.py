@@ -183,7 +183,16 @@ class Python(ClusterTest):
     def test_a_refusal_arrives_during_a_large_upload(self):
         Path("huge").touch()
         os.truncate("huge", 3 << 30)
-        self.assertRaisesRegex(drigs.Invalid, "limit of 2G in total after adding `huge`", self.client.upload, ".")
+        with mock.patch("drigs.program.own", return_value=None):
+            self.assertRaisesRegex(drigs.Invalid, "limit of 2G in total after adding `huge`", self.client.upload, ".")
+        with mock.patch.dict(os.environ, DRIGS_BIN=str(DRIGS)):
+            self.assertRaisesRegex(drigs.Invalid, "the limit is 2G.*Largest files: huge", self.client.upload, ".")
+
+    def test_a_wheel_without_the_program_keeps_edits_and_warns_alike(self):
+        with mock.patch("drigs.program.own", return_value=None):
+            self.test_a_download_keeps_edits_to_uploaded_files()
+            self.setUp()
+            self.test_a_download_warns_of_what_it_omits_as_cp_does()
 
     def test_archives_of_gnu_tar_run_and_download_as_attachments(self):
         name = "é" * 80 + '".html'

@@ -34,7 +34,7 @@ dataset create set out: ok; dataset list: ok; dataset download set: ok; dataset 
 exec DONE -- true: FAILED; explain HELD: ok; gpus: ok; grant DONE --everyone: ok; revoke DONE: ok; help: data; hold HELD: ok
 inspect DONE: ok; jobs: ok; jobs 999999: NOT_FOUND; login nonsense: INVALID; logs DONE: data; logs 999999: NOT_FOUND; man pages: ok
 notify list: ok; notify delete no-such: NOT_FOUND; notify set hook: INVALID; notify test no-such: NOT_FOUND; policy: ok
-policy set fifo: ok; port-forward DONE 0:80: FAILED; queue set a: ok; queue list: ok; queue delete a: ok
+policy set fifo: ok; port-forward DONE 0:80: FAILED; python-upload: INVALID; queue set a: ok; queue list: ok; queue delete a: ok
 quota list: ok; quota set eve --max-gpus 1: ok; release 999999: NOT_FOUND; requeue 999999: NOT_FOUND; rerun DONE --dry-run: ok
 reservation create r: INVALID; reservation delete r: NOT_FOUND; reservation list: ok
 results DONE: ok; run -- echo text: data; run -p no-such -- true: INVALID; run --dry-run -- true: ok; scp-names-home: INVALID

@@ -27,6 +27,7 @@ use drigs_client::api::{Api, ApiError, Consistency, ErrorKind, SubmitRequest, Su
 use drigs_client::spec::{self, Draft, InputError, Span, SpecFlags, SubmitContext};
 use drigs_core::model::{IdempotencyKey, JobId, JobSpec, UserName, check_user, submit_context};
 
+pub(crate) use self::files::python::run as upload_for_python;
 pub use self::prepared::Prepared;
 use self::prepared::submit_env;
 pub use self::script_args::{first_positional, separate_script_args};

@@ -5,6 +5,7 @@
 
 mod editable;
 mod links;
+pub(crate) mod python;
 mod send;
 
 use std::{
@@ -64,24 +65,22 @@ impl Upload {
         }
         let paths = draft.files.drain(..).map(|path| spec::absolute(&path, Some(directory)));
         let paths: Result<Vec<PathBuf>, String> = paths.map(|path| Ok(path?.into())).collect();
-        let (paths, directory) = (paths.map_err(|it| span.error(it))?, PathBuf::from(directory));
-        let mut selection = Selection::new(&paths, &directory).map_err(|it| span.error(it))?;
-        let mut warnings = std::mem::take(&mut selection.warnings);
-        warnings.truncate(MAX_WARNINGS);
-        links::redirect(&mut selection, &paths);
-        warnings.extend(links::broken(&selection).take(MAX_WARNINGS));
-        let size = selection.size();
-        if let Some(here) = selection.here.to_str().filter(|it| !it.is_empty()) {
+        let paths = paths.map_err(|it| span.error(it))?;
+        let upload = Upload::new(&paths, directory.into(), span)?;
+        if let Some(here) = upload.selection.here.to_str().filter(|it| !it.is_empty()) {
             draft.env.insert(SUBDIRECTORY.to_owned(), here.to_owned());
         }
-        Ok(Some(Upload {
-            selection: Arc::new(selection),
-            directory,
-            size,
-            span,
-            warnings,
-            note: None,
-        }))
+        Ok(Some(upload))
+    }
+
+    fn new(paths: &[PathBuf], directory: PathBuf, span: Span) -> Result<Upload, InputError> {
+        let mut selection = Selection::new(paths, &directory).map_err(|it| span.error(it))?;
+        let mut warnings = std::mem::take(&mut selection.warnings);
+        warnings.truncate(MAX_WARNINGS);
+        links::redirect(&mut selection, paths);
+        warnings.extend(links::broken(&selection).take(MAX_WARNINGS));
+        let size = selection.size();
+        Ok(Upload { selection: Arc::new(selection), directory, size, span, warnings, note: None })
     }
 
     pub fn warn(mut self, warnings: Vec<String>) -> Upload {

@@ -1,5 +1,4 @@
-//! Finds the ways in which a job's Python would import the originals of its uploaded files. `python/drigs/upload_checks.py` does
-//! the same.
+//! Finds the ways in which a job's Python would import the originals of its uploaded files.
 //!
 //! The job is not redirected to the copy: that lacks ignored build products, and `PYTHONPATH` would also hide other packages.
 

@@ -21,8 +21,9 @@ use drigs_client::blob::{
 use drigs_client::spec::files::{Selected, Selection};
 use drigs_core::model::{BlobHash, Bytes, Collect as _, Sort as _, TreeRef};
 
-/// A smaller upload is not cached, because reading it takes no noticeable time.
+/// An upload with fewer bytes and files is not cached, because reading it takes no noticeable time.
 const MIN_CACHED_SIZE: Bytes = Bytes::from_mib(16);
+const MIN_CACHED_FILES: usize = 2000;
 /// How long an unused cache file is kept.
 const MAX_CACHE_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
 
@@ -34,7 +35,8 @@ pub async fn upload(
     store: &Arc<dyn ChunkStore>,
     progress: &Progress,
 ) -> blob::Result<(Summary, Walked, TreeRef)> {
-    let path = cache_path(&selection, directory).filter(|_| selection.size() >= MIN_CACHED_SIZE);
+    let is_large = selection.size() >= MIN_CACHED_SIZE || selection.files.len() >= MIN_CACHED_FILES;
+    let path = cache_path(&selection, directory).filter(|_| is_large);
     let (listed, source) = (selection.clone(), path.clone());
     let (files, times, old) = blob::on_thread(move || {
         let mut files: Vec<Stamped> =
