@@ -230,6 +230,8 @@ class Preparations(OverlapTest):
         job = self.submit(*flags, "--setup", "echo setup >>/var/tmp/order", *sh("ls files set/rows data; echo got $(cat /var/tmp/order)"))
         self.assertIn("SUCCESS", self.preparation(job))
         self.assertEqual(self.status(job), "QUEUED")
+        # The check asks the leader, so at the job's start it would wait behind the upload of the job before.
+        self.assertEqual(len(list(self.worker.data.glob("checked-datasets/*"))), 1)
         self.assertLess(self.received_for(["cancel", first], job), 1 << 20)
         self.assertEqual(self.got(job), ["fill setup"])
         wait_for("the preparation to be deleted", lambda: not list(self.worker.data.glob("*/*.4294967295.*")))

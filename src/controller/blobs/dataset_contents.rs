@@ -10,7 +10,7 @@ use drigs_core::model::{Dataset, DatasetChange, PackageList, Tenancy, WorkerId};
 use drigs_core::state::{Command, State};
 
 /// Answers a query whose key starts with [`Dataset::CONTENTS_KEY`]. The contents are the only line of a list. Call it on the leader, for an
-/// attempt that is assigned to `worker`.
+/// attempt or preparation that is assigned to `worker`.
 pub async fn answer(
     replica: &Replica,
     worker: WorkerId,

@@ -41,9 +41,9 @@ use drigs_client::rpc::{
     account::current_user, blob::PeerClient, connector::Connector, dialer::Dialer,
 };
 use drigs_core::model::{
-    AttemptId, BlobChange, BlobCommit, BlobHash, BlobKey, BlobKind, BlobRef, Downloads, Epoch,
-    GangCommit, LateUpload, NodeTree, PackageList, Problem, Role, Sort as _, TreeRef, UserName,
-    WorkerId,
+    AttemptId, BlobChange, BlobCommit, BlobHash, BlobKey, BlobKind, BlobRef, Dataset, Downloads,
+    Epoch, GangCommit, LateUpload, NodeTree, PackageList, Problem, Role, Sort as _, TreeRef,
+    UserName, WorkerId,
 };
 use drigs_core::scheduler::preparation;
 use drigs_core::state::{Command, State};
@@ -288,9 +288,6 @@ impl Service {
             Request::Put { scope, chunks } => {
                 self.writable(principal, scope).await?.put(chunks).await.map(|()| Response::Done)
             }
-            Request::Get { scope: Scope::Output { .. }, .. } => {
-                Err(ApiError::new(ErrorKind::Denied, "output files can only be written"))
-            }
             Request::Get { scope, hash } => {
                 self.read_chunk(principal, scope, hash).boxed().await.map(Response::Chunk)
             }
@@ -341,7 +338,17 @@ impl Service {
             Operation::Exchange(exchange) => self.exchange(exchange).boxed().await?,
             Operation::Packages(query) => {
                 peers.own_term()?;
-                let (worker, ..) = self.assignment(query.worker, query.attempt).await?;
+                let (job, is_early) = (query.attempt.task.job, query.attempt.is_preparation());
+                // A preparation checks the datasets that it has filled, so that the job's GPUs do not wait for that.
+                let preparer = peers.replica.raft.read(|state| {
+                    let worker = state.worker_of(query.worker).filter(|_| is_early)?.0;
+                    preparation::permitted(state, job, worker).map(|_| worker)
+                });
+                let worker = match preparer.filter(|_| query.key.starts_with(Dataset::CONTENTS_KEY))
+                {
+                    Some(worker) => worker,
+                    None => self.assignment(query.worker, query.attempt).await?.0,
+                };
                 Response::Packages(
                     self.resolvers.answer(&peers.replica, worker, query).boxed().await?,
                 )
@@ -505,11 +512,17 @@ impl Service {
         hash: BlobHash,
     ) -> Result<bytes::Bytes, ApiError> {
         let (node, raft) = (&self.node, &self.node.peers.replica.raft);
-        let owner = self.owner(principal, scope.clone()).await;
+        let mut owner = self.owner(principal, scope.clone()).await;
         let trees = match (scope, &owner) {
             (Scope::Attempt { attempt, .. }, Ok(_)) => {
                 let uploads = raft.read(|state| copied(state.granted_inputs(attempt.task.job)));
                 grants::of_uploads(node, &uploads).await?
+            }
+            (Scope::Output { attempt, .. }, Ok(_)) => {
+                let key = BlobKey::files(attempt.task.job);
+                let upload = self.look_up(|it| it.blobs.get(&key).cloned()).await?;
+                owner = Err(ApiError::new(ErrorKind::Denied, "only the job's upload can be read"));
+                Vec::from_iter(upload.map(|it| ((it.owner, it.tree.root), Default::default())))
             }
             (Scope::Job(job), Err(error)) if error.kind == ErrorKind::Denied => {
                 let user = principal.caller()?.user().ok_or_else(|| error.clone())?;

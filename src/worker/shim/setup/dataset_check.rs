@@ -30,7 +30,7 @@ impl Check<'_> {
         if is_new {
             let _ = fs::remove_file(&mark);
         }
-        if local.dataset.tree().is_some() || self.attempt.is_preparation() || mark.exists() {
+        if local.dataset.tree().is_some() || mark.exists() {
             return Ok(());
         }
         let list = |reference: Option<&Contents>| {
