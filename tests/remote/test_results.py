@@ -12,7 +12,7 @@ from typing import Any
 from urllib.error import HTTPError
 from urllib.request import Request
 
-from cluster import ClusterTest
+from cluster import Cluster, ClusterTest
 from drigs_testing import TIMEOUT, wait_for
 from storage_helpers import HTTP
 
@@ -159,6 +159,25 @@ class Results(ClusterTest):
         self.cluster.wait_for_state(second["job_id"], "COMPLETED")
         self.assertEqual(self.curves(second["job_id"]), {"loss": [(1, 1), (2, 1), (3, None)]})
         self.assertEqual(self.curves(first), {"loss": [(1, 1), (2, 1), (3, 1)]})
+
+    def test_curves_outlast_the_attempt_numbers_that_a_restore_skips(self) -> None:
+        script = """step=$((DRIGS_ATTEMPT > 1 ? 2 : 0))
+            printf '{"step": %s, "loss": 1}\\n' $((step + 1)) $((step + 2)) >$DRIGS_RESULTS_FILE; [ $step = 2 ]"""
+        with Cluster(controllers=1) as cluster:
+            job, (controller,) = cluster.submit("--empty-dir", "--export", "NONE", "--", "sh", "-c", script), cluster.controllers
+            cluster.wait_for_state(job, "FAILED")
+            wait_for("the attempt to be archived", (cluster.workers[0].data / f"finished/{job}.0.1").exists)
+            cluster.drigs("cluster", "backup", "backup")
+            controller.kill()
+            shutil.rmtree(controller.data)
+            cluster.drigs("cluster", "restore", "backup", "--data-dir", controller.data, "--id", 1, "--peers", f"1={controller.address}")
+            controller.start()
+            cluster.add_worker()
+            cluster.drigs("requeue", job)
+            cluster.wait_for_state(job, "COMPLETED")
+            self.assertGreater(cluster.json("results", job)[0]["attempt"], 1000)
+            (task,) = cluster.json("results", job, "--curves")
+            self.assertEqual((task["curves"][0]["steps"], task["error"]), ([1, 2, 3, 4], None))
 
     def test_http_has_numbers_and_curves_for_those_who_may_read_the_output(self) -> None:
         ann, bob = self.cluster.token("dora"), self.cluster.token("emil")

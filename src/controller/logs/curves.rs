@@ -1,6 +1,6 @@
 //! Fetches the curves of tasks from their workers or their stored logs. The controller keeps none of them.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
 use tokio::time::{Instant, timeout_at};
@@ -15,7 +15,7 @@ use drigs_client::api::results::{CurveFilter, Joiner, MAX_TASKS, TaskCurves, sel
 use drigs_client::api::{ApiError, ErrorKind, LogRequest};
 use drigs_client::blob::{self, Tree, log};
 use drigs_core::model::{
-    AttemptId, BlobKind, BlobRef, JobSpec, ResultsSource, Task, TaskId, WorkerId,
+    AttemptId, BlobKind, BlobRef, JobSpec, ResultsSource, Task, TaskId, Timestamp, WorkerId,
 };
 use drigs_core::state::Rejection;
 
@@ -100,23 +100,15 @@ impl Query<'_> {
                 Some(row) => Some(row),
                 None => History::new(raft).task(task).await.map_err(store_error)?,
             };
-            // The original may have been started again since.
-            if let Some(before) = before {
-                let (all, _) =
-                    runs::list(raft, (task.job, Some(task.index), None), u32::MAX).await?;
-                last = last.min(
-                    all.iter()
-                        .filter(|it| it.started_at <= before)
-                        .map(|it| it.attempt.number)
-                        .max()
-                        .unwrap_or(0),
-                );
-            }
             if let Some(row) = row.map(Arc::new) {
-                let numbers = (1..=row.attempts.min(last)).rev().take(MAX_ATTEMPTS + 1);
+                let numbers = self.numbers(task, row.attempts, before).await?;
+                let ids = numbers
+                    .into_iter()
+                    .rev()
+                    .filter(|it| *it <= last)
+                    .map(|number| AttemptId { task, number });
                 sources.extend(
-                    numbers
-                        .map(|number| (AttemptId { task, number }, row.clone(), job.spec.clone())),
+                    ids.take(MAX_ATTEMPTS + 1).map(|id| (id, row.clone(), job.spec.clone())),
                 );
             }
             // A branch from a snapshot has only what its restored logs hold.
@@ -133,6 +125,23 @@ impl Query<'_> {
             task = TaskId { job: resume.job, index: resume.task.unwrap_or(task.index) };
         }
         Ok(sources)
+    }
+
+    /// Returns the numbers of a task's attempts, up to `latest`. With `before`, leaves out those that started after that time.
+    async fn numbers(
+        &self,
+        task: TaskId,
+        latest: u32,
+        before: Option<Timestamp>,
+    ) -> Result<BTreeSet<u32>, ApiError> {
+        if before.is_none() && latest as usize <= MAX_ATTEMPTS {
+            return Ok((1..=latest).collect());
+        }
+        // A restore from a backup skips many numbers.
+        let (runs, _) =
+            runs::list(&self.reader.raft, (task.job, Some(task.index), None), u32::MAX).await?;
+        let started = runs.iter().filter(|run| before.is_none_or(|it| run.started_at <= it));
+        Ok(started.map(|it| it.attempt.number).collect())
     }
 
     /// With `key`, the workers read that curve from the logs.
@@ -153,7 +162,7 @@ impl Query<'_> {
         TaskCurves { error: failure.or(found.error), ..found }
     }
 
-    /// Also returns why the logs could not be read again.
+    /// Returns an attempt's curves. If its worker fails to read the logs on request, returns the stored curves and the cause.
     async fn record(
         &self,
         (id, row, spec): &Source,

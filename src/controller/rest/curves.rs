@@ -31,7 +31,7 @@ const MAX_COMPARED: usize = 2000;
 pub(super) struct CurvesQuery {
     /// Return the points of only the curves with this name or tag. The others are listed without points.
     key: Option<String>,
-    /// Give the curves over this step, such as `epoch`, where they have it.
+    /// Use this step, such as `epoch`, as the x-axis. A curve without it keeps its own.
     axis: Option<String>,
     /// Add the moving mean over this share of each curve's points.
     #[param(exclusive_minimum = 0, maximum = 1)]
@@ -68,7 +68,7 @@ pub(super) struct MeanCurvesQuery {
     key: String,
     /// Comma-separated parameters, results or `job`. Without it, all tasks form one group.
     group_by: Option<String>,
-    /// Give the curves over this step, such as `epoch`, where they have it.
+    /// Use this step, such as `epoch`, as the x-axis. A curve without it keeps its own.
     axis: Option<String>,
     /// Use each task's moving mean over this share of its points.
     #[param(exclusive_minimum = 0, maximum = 1)]

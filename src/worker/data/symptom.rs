@@ -19,7 +19,7 @@ pub enum Symptom {
     Memory,
     /// An error that can mean that the GPU ran out of memory, but that also has other causes.
     MaybeVram,
-    /// An error that NVIDIA's video libraries have if they cannot open another of the machine's GPUs.
+    /// NVDEC or NVENC has failed, as they do when the device filter hides the machine's other GPUs.
     HiddenGpu,
 }
 

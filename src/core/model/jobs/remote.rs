@@ -56,7 +56,7 @@ pub struct Remote {
     /// Whether the job may open the device files of the worker's other GPUs, as NVIDIA's video libraries do.
     #[serde(default, skip_serializing_if = "is_default")]
     pub no_device_filter: bool,
-    /// Regular expressions that find values in the lines of `results`, or else of the task's output.
+    /// The expressions of `--results-pattern`. They read the file `results` if that is set, and otherwise the task's output.
     #[serde(default, skip_serializing_if = "is_default")]
     pub results_patterns: Vec<String>,
 }

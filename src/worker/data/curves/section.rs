@@ -37,7 +37,7 @@ pub struct Budget<'a> {
 #[derive(Clone, Debug, Default)]
 pub struct Section {
     pub curves: BTreeMap<Key, Curve>,
-    /// What `add_hparams` has logged.
+    /// The hyperparameters from TensorBoard's `add_hparams`, by name.
     pub settings: BTreeMap<String, String>,
     /// The last text of each name, with the time of its event. `None` stands for `null`.
     pub latest: BTreeMap<String, (f64, Option<String>)>,
