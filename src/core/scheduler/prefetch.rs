@@ -17,8 +17,8 @@ use crate::{
 };
 
 /// Amount of work, in estimated run time, to queue on a worker behind each running task. It covers several round trips to the
-/// leader, and bounds the delay that a wrong estimate causes.
-const PREFETCH_TIME: Millis = Millis(200);
+/// leader, and bounds the delay that a wrong estimate causes. Tasks count as short if at least two fit.
+const PREFETCH_TIME: Millis = Millis(400);
 const MAX_PER_SLOT: u64 = 64;
 /// Number of an array job's tasks that must have finished before their mean run time is trusted.
 const MIN_FINISHED: u64 = 8;
@@ -85,9 +85,10 @@ fn depth(cx: &Context, id: JobId, job: &Job) -> Option<u64> {
     let slots = cx.running(id).saturating_sub(waiting).max(1) as u64;
     let elapsed = cx.view.now.since(job.started_at?).0.max(1);
     let mean = (elapsed * slots / ended).max(1);
+    let fitting = PREFETCH_TIME.0 / mean;
     // Near the end of an array, leave the remaining tasks for whichever worker is free first.
-    let depth = (PREFETCH_TIME.0 / mean).min(MAX_PER_SLOT).min(job.queued.len() / slots);
-    (depth > 0).then_some(depth)
+    let depth = fitting.min(MAX_PER_SLOT).min(job.queued.len() / slots);
+    (fitting > 1 && depth > 0).then_some(depth)
 }
 
 /// Counts the job's tasks on a worker that were just placed or started recently, and so are expected to finish soon. The caller

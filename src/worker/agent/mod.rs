@@ -76,7 +76,7 @@ struct Agent {
 const MAX_UNACKED: usize = 2;
 /// Interval between status reports to the leader while enough tasks are queued on this worker. The delay batches many results into
 /// one report, and so into one Raft write. The worker does not idle meanwhile, because it starts the queued tasks.
-const BATCH_DELAY: Duration = Duration::from_millis(100);
+const BATCH_DELAY: Duration = Duration::from_millis(200);
 /// Minimum number of reports that the worker sends per lease. The lease is the time without contact after which the worker counts as
 /// unreachable; the leader announces it at registration.
 const REPORTS_PER_LEASE: u32 = 8;

@@ -68,11 +68,14 @@ pub fn serve(
     let context = Context { proof, data: &data, boot_id, watchdog: &watchdog };
     let mut reuse = Reuse::new(membership);
     run_attempt(context, attempt, &claim, secrets, &mut reuse)?;
-    while let Some(next) = reuse.next_attempt() {
-        run_attempt(context, next, &claim, Variables::new(), &mut reuse)
-            .map_err(|error| io::Error::other(format!("while reused for {next}: {error}")))?;
+    let mut result = Ok(());
+    while result.is_ok()
+        && let Some(next) = reuse.next_attempt()
+    {
+        result = run_attempt(context, next, &claim, Variables::new(), &mut reuse)
+            .map_err(|error| io::Error::other(format!("while reused for {next}: {error}")));
     }
-    Ok(())
+    result.and(reuse.sync())
 }
 
 fn run_attempt(

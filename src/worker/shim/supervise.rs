@@ -254,6 +254,8 @@ impl Shim {
         }
         let warning = self.members.warning().map(ToAgent::Warning);
         notify_agent(&self.data, self.launch.attempt, warning.as_ref());
+        // This job must not end because of an earlier one's record.
+        let _ = reuse.sync();
         Ok(())
     }
 
@@ -395,6 +397,10 @@ impl Shim {
         // Notify before syncing: the attempt's resources are already free, and the record is not needed once the controllers have
         // committed the result.
         notify_agent(&self.data, self.launch.attempt, None);
+        // A retry needs the record of an attempt with files, also once that is archived.
+        if reuse.is_possible() && !self.dir.files().exists() {
+            return reuse.sync_later(self.dir);
+        }
         written.sync()
     }
 

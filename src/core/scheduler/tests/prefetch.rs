@@ -31,7 +31,7 @@ fn prefetched(fixture: &Fixture) -> usize {
 }
 
 #[test]
-fn prefetch_depth_covers_200_milliseconds() {
+fn prefetch_depth_covers_400_milliseconds() {
     let depth = |ended, milliseconds| prefetched(&stream(ended, milliseconds));
     let cases = [
         (0, 10),

@@ -297,6 +297,16 @@ impl AttemptDir {
         Ok(Unsynced { file, directory })
     }
 
+    /// Syncs the record of [`publish_exit`](Self::publish_exit), unless the directory has moved to `finished/`.
+    pub(crate) fn sync_exit(&self) -> io::Result<()> {
+        ["exit.json", "shim.json", "."].iter().try_for_each(|it| {
+            match File::open(self.path.join(it)) {
+                Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+                opened => opened?.sync_all(),
+            }
+        })
+    }
+
     pub(super) fn append_to_claim(&self, record: &impl Serialize) -> io::Result<File> {
         let mut claim = OpenOptions::new().append(true).open(self.path.join("shim.json"))?;
         // Start with a newline, in case the previous line was truncated.
