@@ -12,7 +12,7 @@ use axum::{
     },
 };
 use futures::{
-    Stream, StreamExt as _, TryStreamExt as _,
+    Stream, StreamExt as _,
     stream::{self, BoxStream},
 };
 use jiff::tz::TimeZone;
@@ -137,7 +137,16 @@ fn event_response(
     let restore =
         |event: Bytes| if event == "\n" { Bytes::from_static(b"data: \n\n") } else { event };
     let response = Sse::new(events).keep_alive(KeepAlive::default()).into_response();
-    response.map(|body| Body::from_stream(body.into_data_stream().map_ok(restore).fuse()))
+    // One write for each line would take most of the time.
+    let join = move |ready: Vec<Result<Bytes, axum::Error>>| {
+        ready
+            .into_iter()
+            .map(|it| it.map(restore))
+            .collect::<Result<Vec<_>, _>>()
+            .map(|it| it.concat())
+    };
+    response
+        .map(|body| Body::from_stream(body.into_data_stream().ready_chunks(1024).map(join).fuse()))
 }
 
 /// Opens a stream of a task's output. If the client asked to follow the output and the task has not started, the stream waits for

@@ -64,7 +64,7 @@ impl Connection<'_> {
     pub async fn run(self) -> Result<Result<(), ApiError>, Failure> {
         let request =
             StreamRequest { attempt: self.attempt, node: self.node, target: StreamTarget::Stdio };
-        let (progress, mut tries) = (Progress::default(), 0);
+        let (progress, mut tries, began) = (Progress::default(), 0, Instant::now());
         loop {
             let error = match self.api.open_stream(request.clone()).await {
                 Ok(stream) => match self.exchange(&stream, &progress).await {
@@ -88,7 +88,9 @@ impl Connection<'_> {
             if !error.is_transient() || is_superseded || tries > MAX_TRIES {
                 return Ok(Err(error));
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            // An attempt that is placed usually starts within milliseconds.
+            let pause = if tries == 0 { began.elapsed() / 2 } else { RETRY_INTERVAL };
+            tokio::time::sleep(pause.clamp(MIN_INTERVAL, RETRY_INTERVAL)).await;
         }
     }
 
