@@ -48,16 +48,18 @@ def uploads(tree: str) -> list[Row]:
     hold = f"cd {sent}; drigs submit --parsable --hold --files . -- true"
     sees = f"drigs release $(<out); job_sees $(<out) . ${tree}"
     sweep = "c.submit(['echo', '{i}'], files='.', sweep={'i': range(1, 9)})"
+    cli_sweep = f"cd {sent}; finish --files . --sweep i=1,2,3,4,5,6,7,8 -- echo {{i}}"
+    looped = Plain("rsync finds no change; shell loop", f"{no_change(tree).script}; {LOOP}")
+    swept = f'equal "$(for i in 0 1 2 3 4 5 6 7; do drigs logs $(<out).$i; done)" "$(seq 8)"; job_sees $(<out).0 . ${tree}'
     return [
         *first_run(tree),
         *rows(f"upload/unchanged-{tree}", amount, no_change(tree), sees, cli=hold),
         *rows(f"upload/unchanged-{tree}", amount, no_change(tree), sees, python(submit), python=submit),
         *cli_if_large(tree, rows(
-            f"upload/sweep-{tree}", amount, Plain("rsync finds no change; shell loop", f"{no_change(tree).script}; {LOOP}"),
-            f'equal "$(for i in 0 1 2 3 4 5 6 7; do drigs logs $(<out).$i; done)" "$(seq 8)"; job_sees $(<out).0 . ${tree}',
-            cli=f"cd {sent}; finish --files . --sweep i=1,2,3,4,5,6,7,8 -- echo {{i}}",
-            python=f"os.chdir('{sent}'); " + PYTHON_WAIT.format(sweep),
+            f"upload/sweep-{tree}", amount, looped, swept, f"cd {sent}; finish --files . -- true",
+            cli=cli_sweep, python=f"os.chdir('{sent}'); " + PYTHON_WAIT.format(sweep),
         )),
+        *rows(f"upload/second-sweep-{tree}", amount, looped, swept, cli_sweep, cli=cli_sweep),
     ]
 
 

@@ -1,7 +1,7 @@
 //! Reads a [tree](drigs_core::model::TreeRef), and verifies every chunk against its hash.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, HashMap, HashSet},
     ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
@@ -195,6 +195,37 @@ impl Tree {
         range: &Range<u64>,
     ) -> BoxStream<'static, Result<(ChunkRef, Range<u64>)>> {
         self.chunks_in(&self.root.contents, range)
+    }
+
+    /// Returns the files and directories that `other` has too, in the same chunks. Reads no contents.
+    ///
+    /// # Errors
+    /// A listing or an index cannot be read.
+    pub async fn common_paths(&self, other: &Tree) -> Result<HashSet<PathBuf>> {
+        let mut found = Vec::new();
+        for tree in [self, other] {
+            let chunks: Vec<_> = tree.chunks_of(&(0..tree.summary.size)).try_collect().await?;
+            let (mut rest, mut start) = (&chunks[..], 0);
+            let describe = |Listed { entry, offset }| {
+                while let Some(((_, part), later)) = rest.split_first()
+                    && start + part.end <= offset
+                {
+                    (rest, start) = (later, start + part.end);
+                }
+                let (mut end, size) = (start, entry.size());
+                let used = rest.iter().take_while(|(_, part)| {
+                    let begin = end;
+                    end += part.end;
+                    size > 0 && begin < offset + size
+                });
+                let hashes = Vec::from_iter(used.map(|it| it.0.hash));
+                (entry.path, (entry.kind, hashes.first().map(|_| offset - start), hashes))
+            };
+            found.push(tree.entries().map_ok(describe).try_collect::<HashMap<_, _>>().await?);
+        }
+        let (mut own, other) = (found.remove(0), &found[0]);
+        own.retain(|path, it| other.get(path) == Some(it));
+        Ok(own.into_keys().collect())
     }
 
     /// Reads part of the concatenated contents of the files. The range may extend past their end.

@@ -1,4 +1,4 @@
-//! Tells network file systems from local ones.
+//! Tells kinds of file systems apart.
 
 use rustix::fs::StatFs;
 
@@ -17,4 +17,9 @@ const NETWORK_TYPES: [u32; 8] = [
 /// Whether other machines may see the same files.
 pub fn is_on_network(status: &StatFs) -> bool {
     NETWORK_TYPES.contains(&(status.f_type as u32))
+}
+
+/// Whether a file's time of change shows every write: on ext4, XFS and Btrfs. On tmpfs, it misses writes through `mmap`.
+pub fn dates_all_writes(status: &StatFs) -> bool {
+    [0xef53, 0x5846_5342, 0x9123_683e].contains(&(status.f_type as u32))
 }

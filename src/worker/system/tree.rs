@@ -24,6 +24,9 @@ pub enum Next {
     Stop,
 }
 
+/// An open directory, and its inode.
+pub type Parent<'a> = (BorrowedFd<'a>, u64);
+
 /// A directory between the root and the current one.
 struct Level {
     id: (u64, u64),
@@ -41,11 +44,22 @@ pub fn walk(
     root: &Path,
     visit: &mut dyn FnMut(BorrowedFd<'_>, &CStr, &Stat) -> Next,
 ) -> io::Result<()> {
+    walk_with_inodes(root, &mut |(parent, _), name, stat| visit(parent, name, stat))
+}
+
+/// Like [`walk`], and also passes the parent's inode.
+///
+/// # Errors
+/// As for [`walk`].
+pub fn walk_with_inodes(
+    root: &Path,
+    visit: &mut dyn FnMut(Parent<'_>, &CStr, &Stat) -> Next,
+) -> io::Result<()> {
     let root = openat(CWD, root, DIRECTORY, Mode::empty())?;
     let device = fstat(&root)?.st_dev;
-    let mut visit = |parent: BorrowedFd<'_>, name: &CStr| {
+    let mut visit = |parent: Parent<'_>, name: &CStr| {
         let stat =
-            statat(parent, name, AtFlags::SYMLINK_NOFOLLOW).ok().filter(|it| it.st_dev == device);
+            statat(parent.0, name, AtFlags::SYMLINK_NOFOLLOW).ok().filter(|it| it.st_dev == device);
         stat.map_or(Next::Skip, |stat| match visit(parent, name, &stat) {
             Next::Enter if !FileType::from_raw_mode(stat.st_mode).is_dir() => Next::Skip,
             next => next,
@@ -79,7 +93,7 @@ pub fn remove(path: &Path) -> io::Result<()> {
         return Ok(());
     }
     let mut failure = None;
-    let mut visit = |parent: BorrowedFd<'_>, name: &CStr| {
+    let mut visit = |(parent, _): Parent<'_>, name: &CStr| {
         remove_entry(parent, name)
             .inspect_err(|errno| _ = failure.get_or_insert(*errno))
             .unwrap_or(Next::Skip)
@@ -124,7 +138,7 @@ fn remove_entry(parent: BorrowedFd<'_>, name: &CStr) -> Result<Next, Errno> {
 /// Calls `visit` for each entry, and `leave` for each directory that it has entered and finished.
 fn traverse(
     mut current: OwnedFd,
-    visit: &mut dyn FnMut(BorrowedFd<'_>, &CStr) -> Next,
+    visit: &mut dyn FnMut(Parent<'_>, &CStr) -> Next,
     leave: &mut dyn FnMut(BorrowedFd<'_>, &CStr),
 ) -> io::Result<()> {
     let id = |dir: &OwnedFd| fstat(dir).map(|it| (it.st_dev, it.st_ino));
@@ -132,17 +146,17 @@ fn traverse(
     let mut entered = Some((CString::default(), Dir::read_from(&current)?));
     loop {
         if let Some((name, entries)) = entered.take() {
-            let mut unvisited = Vec::new();
+            let (id, mut unvisited) = (id(&current)?, Vec::new());
             for entry in
                 entries.map_while(Result::ok).filter(|it| ![c".", c".."].contains(&it.file_name()))
             {
-                match visit(current.as_fd(), entry.file_name()) {
+                match visit((current.as_fd(), id.1), entry.file_name()) {
                     Next::Enter => unvisited.push(entry.file_name().to_owned()),
                     Next::Skip => {}
                     Next::Stop => return Ok(()),
                 }
             }
-            levels.push(Level { id: id(&current)?, name, unvisited });
+            levels.push(Level { id, name, unvisited });
         }
         if let Some(name) = levels.last_mut().and_then(|it| it.unvisited.pop()) {
             if let Ok(child) = openat(&current, &name, DIRECTORY, Mode::empty())

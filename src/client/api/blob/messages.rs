@@ -34,7 +34,7 @@ pub enum Scope {
     Attempt { worker: Uuid, attempt: AttemptId },
     /// A worker's read-only access to the data of the user who owns dataset number `index` of the attempt's job.
     Dataset { worker: Uuid, attempt: AttemptId, index: u32 },
-    /// A worker's write-only access for the output files of an attempt that runs or ran on it.
+    /// A worker's access for an attempt that runs or ran on it: to write its output files, and to read only its upload.
     Output { worker: Uuid, attempt: AttemptId },
 }
 

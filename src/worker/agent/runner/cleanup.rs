@@ -1,12 +1,12 @@
 //! Removes the expired output, leftover processes and cgroups of finished attempts in the background.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::task::JoinHandle;
 use tracing::warn;
 
 use crate::agent::{cgroups::Groups, config::Config, driver::project, staging, supervisor, sweep};
-use crate::data::attempt_dir::{self, DataDir, Loss, remove_tmp, remove_tree};
+use crate::data::attempt_dir::{self, DataDir, Loss, given::loan::Loan, remove_tmp, remove_tree};
 use crate::data::{cache, room, settings::setup};
 use crate::system::clock::BootTime;
 use drigs_client::spawn_blocking;
@@ -31,6 +31,7 @@ pub struct Cleaner {
 /// A deletion is reported for four leases, which outlasts a change of leader.
 const REPORTED_HEARTBEATS: u32 = 32;
 const MAX_DELETIONS: usize = 64;
+const LENDING_TIME: Duration = Duration::from_millis(50);
 /// A connected worker prunes at this interval. A longer pause, such as an outage, counts only this much towards `--keep-output`.
 pub const PRUNE_INTERVAL: Millis = Millis::from_secs(60);
 
@@ -147,8 +148,10 @@ pub async fn archive(
     if let Err(error) = moved.await {
         warn!(%error, "cannot archive the directories of finished attempts; the worker will report their results again after its next restart");
     }
-    spawn_blocking(move || {
+    let data = dir.clone();
+    let cleaned = spawn_blocking(move || {
         groups.remove(&attempts);
+        let mut lenders = Vec::new();
         for attempt in attempts {
             let path = dir.finished().join(attempt.to_string());
             remove_tmp(&path);
@@ -159,8 +162,17 @@ pub async fn archive(
             let _ = attempt.is_preparation().then(|| remove_tree(&path));
             // Output files count against their user at once.
             if path.join(attempt_dir::FILES).exists() {
-                dir.archive().measure(&path);
+                match Loan::exists(&path) {
+                    true => lenders.push(path),
+                    false => _ = dir.archive().measure(&path),
+                }
             }
         }
+        lenders
     });
+    if let Some(lenders) = cleaned.await.ok().filter(|it| !it.is_empty()) {
+        // The next task of an array is about to borrow most of what would be measured.
+        tokio::time::sleep(LENDING_TIME).await;
+        spawn_blocking(move || lenders.iter().for_each(|it| _ = data.archive().measure(it)));
+    }
 }

@@ -223,7 +223,10 @@ impl ChunkStore for Client {
 
     fn get(&self, hash: BlobHash) -> Answer<Bytes> {
         let Client { attempt, dataset, transferred, reads, fallback, .. } = self.clone();
-        let get = self.retry(move |it, attempt| it.chunks(attempt, dataset).get(hash));
+        let get = match self.stores_output {
+            true => self.retry(move |it, attempt| it.upload_store(attempt, true).get(hash)),
+            false => self.retry(move |it, attempt| it.chunks(attempt, dataset).get(hash)),
+        };
         Box::pin(async move {
             let instead = || fallback.as_ref().filter(|(waits, _)| waits.has_changed().is_err());
             if let Some((_, client)) = instead() {

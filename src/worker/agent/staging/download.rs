@@ -7,7 +7,7 @@ use std::{fs::File, path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use futures::TryStreamExt as _;
-use tokio::task::JoinHandle;
+use tokio::{sync::Mutex, task::JoinHandle};
 
 use super::{
     cache::Cache,
@@ -19,7 +19,13 @@ use super::{
     output::origin,
     plan::{Directories, Plan, needs_secrets},
     project_path,
-    restore::{continuation::Continuation, inputs, snapshot, source, upload},
+    restore::{
+        continuation::Continuation,
+        inputs,
+        lenders::{Lenders, Project},
+        local_outputs::StoredOutputs,
+        snapshot, source, upload,
+    },
     snapshots::location::{Setup, TaskDir},
     space::Shortfall,
 };
@@ -73,6 +79,10 @@ pub struct Download {
     pub client: Client,
     pub cache: Arc<Cache>,
     pub fills: Arc<Fills>,
+    pub lenders: Arc<Lenders>,
+    pub outputs: Arc<StoredOutputs>,
+    /// Makes the tasks of a job array download one at a time, so that all but the first find the data in the cache.
+    pub turn: Arc<Mutex<()>>,
     pub checkpoint_budget: u64,
 }
 
@@ -161,7 +171,7 @@ impl Download {
         }
         let mut checkpoint_notices = Vec::new();
         let earlier = Box::pin(source::find_earlier(
-            &self.dir,
+            (&self.dir, &self.lenders),
             *attempt,
             &plan,
             (&stored, &store),
@@ -240,10 +250,16 @@ impl Download {
         let secrets = self.secrets(dialer.as_ref().and_then(Dialer::proxy_url)).await;
         let secrets = secrets.with_context(|| format!("cannot fetch the job's {wanted}"))?;
         let continuation = Arc::new(continuation);
+        let (project, mut upload) = (Project::of(&self.assignment, &plan), None);
+        let shares_upload = earlier.is_none() && !attempt.is_preparation() && spec.files.is_none();
         if earlier.as_ref().is_none_or(|it| it.needs_upload) {
-            let cache = owner.map(|it| (&self.cache, it));
-            Box::pin(upload::fetch(spec, &draft, &store, cache, &continuation, &plan)).await?;
+            let cache = (owner.map(|it| (&self.cache, it)), &*self.turn);
+            let lenders = shares_upload.then_some((&self.lenders, &project));
+            upload =
+                Box::pin(upload::fetch(spec, &draft, &store, cache, lenders, &continuation, &plan))
+                    .await?;
             for nodes in inputs::by_task(&stored.inputs) {
+                let _turn = self.turn.lock().await;
                 inputs::fetch(nodes, &plan, &draft, &store).await?;
             }
         }
@@ -268,7 +284,11 @@ impl Download {
             if replays && plan.nodes <= 1 {
                 draft.originals.get_or_init(data::own_names::partial);
             }
-            let files = draft.target_at(draft.target().files());
+            let mut files = draft.target_at(draft.target().files());
+            if let [only] = &stored.outputs[..] {
+                let (outputs, data, root) = (self.outputs.clone(), self.dir.clone(), only.root);
+                files.local = spawn_blocking(move || outputs.find(&data, root)).await?;
+            }
             let shares = Box::pin(continuation.restore(&files, &plan))
                 .await
                 .context("cannot restore the output files of the earlier attempt")?;
@@ -302,6 +322,15 @@ impl Download {
                 };
                 given_at = spawn_blocking(record).await?.with_context(unwritable)?;
             }
+        }
+        // Inputs and the files of other nodes count as given too, and can replace uploaded ones.
+        if let Some(upload) =
+            upload.filter(|_| shares_upload && remote.inputs.is_empty() && plan.nodes <= 1)
+        {
+            let (lenders, own, attempt) = (self.lenders.clone(), draft.clone(), *attempt);
+            let times = remote.file_times.filter(|_| continuation.is_new());
+            spawn_blocking(move || lenders.offer((attempt, own.path()), project, &upload, times))
+                .await?;
         }
         if plan.checkpoint_dir.is_some() {
             (setup.results_file, setup.interval) =

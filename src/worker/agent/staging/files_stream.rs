@@ -21,6 +21,8 @@ const FRAME_BYTES: usize = 256 << 10;
 /// An attempt's working directory, and the account with whose rights it is read.
 pub struct Location {
     pub(super) dir: AttemptDir,
+    /// The job's user.
+    pub(super) owner: String,
     account: Option<Account>,
     place: Place,
     /// Set for a node of a gang that stores results.
@@ -112,6 +114,7 @@ impl Location {
         let gang = plan.clone().filter(|it| it.is_coordinated && it.has_results());
         let gang = gang.map(|it| LiveCopy::read(&dir, it).map(Box::new)).transpose();
         let gang = gang.map_err(io_error("read", dir.path()))?;
+        let owner = launch.env.get(JOB_USER).cloned().unwrap_or_default();
         let alias = plan.as_ref().map(Plan::aliases).unwrap_or_default();
         let (account, preferred, path) = match plan {
             Some(Plan { account, working_dir: Some(path), .. }) => (account, None, path),
@@ -128,6 +131,7 @@ impl Location {
         if path != data_dir.attempt(id).files() {
             return Ok(Location {
                 dir,
+                owner,
                 account,
                 gang,
                 place: Place::Chosen { preferred, path, alias },
@@ -140,7 +144,7 @@ impl Location {
         }
         let names = alias.into_iter().chain([path]).collect();
         let files = WorkingDir { dir: user::open_dir(&dir.files())?, names };
-        Ok(Location { dir, account, gang, place: Place::Private(files) })
+        Ok(Location { dir, owner, account, gang, place: Place::Private(files) })
     }
 
     /// Returns the working directory, if DRIGS made it.

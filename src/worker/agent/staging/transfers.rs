@@ -25,6 +25,7 @@ use super::{
     output::{Handover, OutputService},
     package_lists,
     plan::{self, Plan},
+    restore::{lenders::Lenders, local_outputs::StoredOutputs},
     snapshots::location::sweep,
     upload::{Exited, RoomWaits, UPLOADED, Upload},
 };
@@ -58,6 +59,8 @@ pub struct Transfers {
     pub cache: Arc<Cache>,
     pub room: Arc<RoomWaits>,
     pub fills: Arc<Fills>,
+    lenders: Arc<Lenders>,
+    outputs: Arc<StoredOutputs>,
     budget: Arc<log::Budget>,
     checkpoint_budget: u64,
     /// Whether each attempt's output files are stored at its end.
@@ -74,8 +77,7 @@ pub struct Transfers {
     reads: watch::Sender<()>,
     /// Each attempt sends at most once.
     captured: (mpsc::UnboundedSender<AttemptId>, mpsc::UnboundedReceiver<AttemptId>),
-    /// One lock per job. It makes the tasks of a job array download one at a time, so that all but the first find the data in the
-    /// cache.
+    /// Each job's [`Download::turn`].
     turns: BTreeMap<JobId, Weak<Mutex<()>>>,
 }
 
@@ -123,6 +125,8 @@ impl Transfers {
             tasks: JoinSet::new(),
             room: Arc::default(),
             fills: Arc::default(),
+            lenders: Lenders::new(dir.clone()),
+            outputs: Arc::default(),
             active: BTreeMap::new(),
             turns: BTreeMap::new(),
             resumable: watch::Sender::default(),
@@ -158,7 +162,13 @@ impl Transfers {
             stores_output: true,
             ..self.client(AttemptId::preparation(JobId(0), 0), DOWNLOAD_RETRY)
         };
-        OutputService { dir: self.dir.clone(), client, max_age: self.output_age }
+        OutputService {
+            dir: self.dir.clone(),
+            client,
+            outputs: self.outputs.clone(),
+            cache: self.cache.clone(),
+            max_age: self.output_age,
+        }
     }
 
     /// Begins to store the output files of all finished attempts, if `drigs leave` has asked for that, or once `is_terminating`.
@@ -184,8 +194,6 @@ impl Transfers {
     pub fn download(&mut self, assignment: Assignment, account: Option<Account>) {
         let attempt = assignment.attempt;
         info!(%attempt, "staging the job's data");
-        let remote = assignment.spec.remote();
-        let uses_cache = remote.files.is_some() || !remote.inputs.is_empty();
         self.turns.retain(|_, turn| turn.strong_count() > 0);
         let turn = self.turns.get(&attempt.task.job).and_then(Weak::upgrade).unwrap_or_default();
         self.turns.insert(attempt.task.job, Arc::downgrade(&turn));
@@ -197,6 +205,9 @@ impl Transfers {
             client: client.clone(),
             cache: self.cache.clone(),
             fills: self.fills.clone(),
+            lenders: self.lenders.clone(),
+            outputs: self.outputs.clone(),
+            turn,
             checkpoint_budget: self.checkpoint_budget,
         };
         let download = Box::pin(download.run());
@@ -204,10 +215,7 @@ impl Transfers {
             if attempt.is_preparation() {
                 tokio::time::sleep(PREPARATION_DELAY).await;
             }
-            let turn = if uses_cache { Some(turn.lock().await) } else { None };
-            let result = download.await;
-            drop(turn);
-            Some(match result {
+            Some(match download.await {
                 Ok(staged) => {
                     while let Some(left) = time_until_past(staged.given_at) {
                         tokio::time::sleep(left).await;

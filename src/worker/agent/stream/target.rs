@@ -23,7 +23,7 @@ pub enum Target {
     Port(ForwardedSocket),
     Exec(AttemptDir),
     Stdio(Stdio),
-    Files(Location, String),
+    Files(AttemptId, Location, String),
     Output(AttemptId, Location, WorkerRequest),
     Results(AttemptDir, ReadRequest),
 }
@@ -61,7 +61,11 @@ impl Target {
             Target::Port(socket) => socket.splice(&stream).await,
             Target::Exec(dir) => Box::pin(exec::serve(dir, stream)).await,
             Target::Stdio(stdio) => Box::pin(stdio.serve(stream)).await,
-            Target::Files(location, path) => Box::pin(location.serve(path, stream)).await,
+            Target::Files(attempt, location, path) => {
+                let _held =
+                    Box::pin(output.hold(attempt, &location, Some(vec![path.clone()]))).await?;
+                Box::pin(location.serve(path, stream)).await
+            }
             Target::Results(dir, request) => {
                 let failed = |error| ApiError::new(ErrorKind::Internal, format!("{error}"));
                 let reading = Box::pin(reread::run(dir.path(), &request)).await.map_err(failed)?;
@@ -80,7 +84,11 @@ impl Target {
     ) -> Result<Target, ApiError> {
         let (id, node) = (request.attempt, request.node);
         if let (StreamTarget::Files(path), Some(_)) = (&request.target, owner) {
-            return Ok(Target::Files(Location::find(data_dir, (id, node), owner)?, path.clone()));
+            return Ok(Target::Files(
+                id,
+                Location::find(data_dir, (id, node), owner)?,
+                path.clone(),
+            ));
         }
         if request.target == StreamTarget::Stdio {
             return Stdio::open(data_dir, id, owner).map(Target::Stdio);
@@ -111,7 +119,7 @@ impl Target {
         match request.target {
             StreamTarget::Exec => main.map(|_| Target::Exec(dir)).ok_or_else(not_started),
             StreamTarget::Files(path) => {
-                Ok(Target::Files(Location::find(data_dir, (id, node), None)?, path))
+                Ok(Target::Files(id, Location::find(data_dir, (id, node), None)?, path))
             }
             StreamTarget::Output(_) | StreamTarget::Stdio => unreachable!("handled above"),
             StreamTarget::Port(port) => {

@@ -12,7 +12,7 @@ use std::{
 
 use tracing::warn;
 
-use super::{AttemptDir, output_files, record::TMP_LINK};
+use super::{AttemptDir, given::loan::Loan, output_files, record::TMP_LINK};
 use crate::system::env::TMPDIR_LINKS;
 use crate::system::{env::JOB_USER, space::Amount, tree};
 use drigs_core::model::{AttemptId, JobId, UserName};
@@ -120,7 +120,7 @@ impl Archive {
 
     /// Measures the attempt's directory at `path`, which is new or has changed. Returns `None` if it is gone.
     pub fn measure(&self, path: &Path) -> Option<Archived> {
-        let archived = Archived::read(path).ok();
+        let (_held, archived) = (Loan::hold(path), Archived::read(path).ok());
         self.index().set(name_of(path), archived.clone());
         archived
     }
@@ -149,6 +149,7 @@ impl Archive {
 
     /// Deletes all but the output files from the attempt's own directories. Returns whether that has freed anything.
     pub fn strip(&self, archived: &Archived) -> bool {
+        let _held = Loan::hold(archived.dir.path());
         match archived.has_output {
             true => output_files::delete_unchanged(&archived.dir),
             false => archived.dir.own_dirs().for_each(|it| _ = tree::remove(&it)),
@@ -158,6 +159,7 @@ impl Archive {
 
     /// Deletes an attempt's directory. Only logs an error, so that one directory does not protect the others. Returns whether it is gone.
     pub fn remove(&self, path: &Path) -> bool {
+        let _held = Loan::hold(path);
         remove_tmp(path);
         if let Err(error) = tree::remove(path) {
             warn!(path = %path.display(), %error, "cannot delete the directory of a finished attempt");

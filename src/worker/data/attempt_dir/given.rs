@@ -4,12 +4,13 @@
 //! attempt. In doubt, such as with a damaged record, a file is neither.
 
 mod entries;
+pub mod loan;
 pub mod recorder;
 pub mod replay;
 pub mod setup;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeSet, HashMap},
     ffi::OsString,
     fs::{self, File},
     io::{self, Write as _},
@@ -32,6 +33,9 @@ use drigs_core::model::Collect as _;
 
 /// Name of the record. It is changed only in place, because that needs no space and keeps the age of the attempt's directory.
 const RECORD: &str = "given-files";
+/// Name of the record of a [`loan`], and the size of its token and root.
+const LOAN: &str = "loan";
+const LOAN_HEADER_BYTES: usize = 48;
 
 #[derive(Clone, Debug, Default)]
 pub struct GivenFiles {
@@ -43,8 +47,10 @@ pub struct GivenFiles {
     /// Parents come first.
     entries: Vec<Entry>,
     /// Whether each [identity](Found::identity) is that of a restored file.
-    identities: BTreeMap<u64, bool>,
-    restored: BTreeSet<PathBuf>,
+    identities: HashMap<u64, bool>,
+    pub restored: BTreeSet<PathBuf>,
+    /// The paths that are on [`loan`], with their modification times in Unix nanoseconds. They count as present and unchanged.
+    lent: HashMap<PathBuf, u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,8 +85,12 @@ pub fn record_restored(dir: &Path, foreign: &BTreeSet<PathBuf>) -> io::Result<Du
 
 impl GivenFiles {
     pub fn read(dir: &AttemptDir) -> GivenFiles {
-        let bytes = fs::read(dir.path().join(RECORD)).unwrap_or_default();
+        // The end of a loan writes the two records in the opposite order.
+        let [loan, bytes] =
+            [LOAN, RECORD].map(|it| fs::read(dir.path().join(it)).unwrap_or_default());
         let mut given = GivenFiles::decode(&bytes).unwrap_or_default();
+        let lent = loan.get(LOAN_HEADER_BYTES..).and_then(decode_entries).unwrap_or_default();
+        given.lent = lent.into_iter().map(|it| (it.path, it.identity)).collect();
         given.notice_setup(dir);
         given
     }
@@ -93,8 +103,9 @@ impl GivenFiles {
             .map(|it| it.path.as_path())
     }
 
-    pub fn into_restored(self) -> BTreeSet<PathBuf> {
-        self.restored
+    /// Returns the paths that are on [`loan`], unless the worker has since deleted the unchanged files.
+    pub fn lent(&self) -> impl Iterator<Item = &PathBuf> {
+        self.lent.keys().filter(|_| !self.is_stripped)
     }
 
     /// Reads the record of the attempt's setup again, unless that had ended.
@@ -129,9 +140,9 @@ impl GivenFiles {
         self.setup.is_listed().then(|| removed.collect())
     }
 
-    /// Whether the record exists, and the worker has deleted none of the files.
+    /// Whether the record exists, and the worker has deleted or lent none of the files.
     pub fn is_whole(&self) -> bool {
-        !self.is_stripped && !self.entries.is_empty()
+        !self.is_stripped && !self.entries.is_empty() && self.lent.is_empty()
     }
 
     /// Writes the record of the attempt whose directory is `new`, and which takes over the working directory of `old`. Undoes the
@@ -207,7 +218,9 @@ impl GivenFiles {
     /// Like [`deleted`](Self::deleted). `is_dir` returns `None` for a path that does not exist.
     pub fn deleted_by(&self, is_dir: &dyn Fn(&Path) -> Option<bool>) -> Vec<PathBuf> {
         // A restore may have replaced a given file with a directory, so the last entry of a path counts.
-        let is_kept = |it: &&Entry| self.setup.changed.get(&it.path) != Some(&true);
+        let is_kept = |it: &&Entry| {
+            self.setup.changed.get(&it.path) != Some(&true) && !self.lent.contains_key(&it.path)
+        };
         let entries = self.entries.iter().filter(is_kept).map(|it| (&it.path, it.flags));
         let all = self.setup.made.iter().map(|(path, it)| (path, *it)).chain(entries);
         let (last, first) = (all.clone().into_map(), all.rev().into_map());
@@ -239,6 +252,10 @@ impl GivenFiles {
             .filter(|it| deleted.contains(&it.path))
             .for_each(|it| it.flags |= DELETED);
         self.is_stripped = true;
+        self.overwrite(dir)
+    }
+
+    fn overwrite(&self, dir: &AttemptDir) -> io::Result<()> {
         let mut file = File::options().write(true).open(dir.path().join(RECORD))?;
         file.write_all(&self.encode()).and_then(|()| file.sync_data())
     }
@@ -253,7 +270,7 @@ impl GivenFiles {
         match self.identities.get(&identity) {
             Some(true) => Source::Restored,
             Some(false) => Source::Given,
-            None if is_from_setup() => Source::Given,
+            None if is_from_setup() || self.lent.contains_key(path) => Source::Given,
             None => Source::Command,
         }
     }
@@ -289,7 +306,8 @@ impl GivenFiles {
             is_stripped: *is_stripped != 0,
             given_at: Duration::from_nanos(u64::from_le_bytes(*given_at)),
             setup: SetupFiles::default(),
-            identities: entries.iter().map(|it| (it.identity, is_restored(it))).into_map(),
+            identities: entries.iter().map(|it| (it.identity, is_restored(it))).collect(),
+            lent: HashMap::new(),
             restored: entries
                 .iter()
                 .filter(|it| is_restored(it))

@@ -28,6 +28,7 @@
 //!     runtime/              by the shim, while a job with steps runs: its temporary directory and client files
 //!     staging.json          by the agent, before the start: what to upload
 //!     given-files           by the agent, before the start: what in files/ came with the upload and the inputs
+//!     loan                  by the agent: which uploaded files have moved to a later attempt
 //!     expendable            by the agent: an empty marker for --discard-output
 //!     uploaded, keep        by the agent: empty markers for a successful and a failed upload of results
 //!     env-changes/          by the kernel: what the job has changed in its environment

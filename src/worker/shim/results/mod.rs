@@ -299,9 +299,8 @@ fn record_given_logs(dir: &AttemptDir) {
         false => Err(io::ErrorKind::InvalidInput.into()),
     };
     let given = GivenFiles::read(dir);
-    let restored = given.clone().into_restored();
     let marks =
-        history::mark_likely_logs(given.paths().filter(|it| !restored.contains(*it)), &open);
+        history::mark_likely_logs(given.paths().filter(|it| !given.restored.contains(*it)), &open);
     if !marks.is_empty() {
         let json = serde_json::to_vec(&marks).unwrap_or_default();
         let _ = create_private(&dir.path().join(history::GIVEN_FILE))

@@ -113,7 +113,7 @@ fn read(
         switch_user(dirs.account.as_ref())?;
         let mut logs = Logs::new(Places::of(launch, &settings, dir, started_at), history);
         logs.key = key;
-        logs.recover(&given.into_restored(), Instant::now() + FINAL_TIME);
+        logs.recover(&given.restored, Instant::now() + FINAL_TIME);
         // A running task's log may end in half a line.
         let writer = if writer == Writer::Running { Writer::Failed } else { writer };
         let mut report = Reporter::default().update(&mut logs, writer).unwrap_or_default();

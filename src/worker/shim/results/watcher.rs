@@ -169,7 +169,7 @@ impl Pace {
 fn run(task: &Task<'_>, dir: &AttemptDir, shim: i32, mut socket: &UnixStream) -> io::Result<()> {
     let settings = &task.dirs.logs;
     let restored: BTreeSet<PathBuf> = match settings.continues {
-        true => GivenFiles::read(dir).into_restored(),
+        true => GivenFiles::read(dir).restored,
         false => BTreeSet::new(),
     };
     sys::set_oom_score(0);

@@ -1,6 +1,10 @@
 //! Answers the controllers' requests about output files, and stores those of a worker that will not keep them.
 
-use std::{path::Path, time::Duration};
+use std::{
+    path::Path,
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
@@ -8,12 +12,22 @@ use tracing::{info, warn};
 
 use super::send::send;
 use crate::agent::staging::capture::look::list_output;
-use crate::agent::staging::{artifacts, client::Client, files_stream::Location, plan::Plan};
+use crate::agent::staging::{
+    artifacts,
+    cache::Cache,
+    client::Client,
+    files_stream::Location,
+    plan::Plan,
+    restore::{local_outputs::StoredOutputs, reclaim},
+};
 use crate::data::attempt_dir::{
-    AttemptDir, DataDir, create_private, given::GivenFiles, output_files,
+    AttemptDir, DataDir, create_private,
+    given::{GivenFiles, loan::Loan},
+    output_files,
 };
 use crate::data::checkpoint_dir::listing::Version;
 use crate::data::handover::Status;
+use crate::system::clock::file_clock;
 use drigs_client::api::{
     ApiError, ErrorKind,
     output_files::{Description, MAX_LISTED_FILES, OutputFile, Uploaded, WorkerRequest},
@@ -33,6 +47,8 @@ pub struct OutputService {
     pub(in crate::agent::staging) dir: DataDir,
     /// Its attempt is replaced for each upload.
     pub(in crate::agent::staging) client: Client,
+    pub(in crate::agent::staging) cache: Arc<Cache>,
+    pub(in crate::agent::staging) outputs: Arc<StoredOutputs>,
     /// The worker's `--keep-output`.
     pub(in crate::agent::staging) max_age: Option<Millis>,
 }
@@ -50,6 +66,13 @@ impl OutputService {
         stream: Duplex,
     ) -> Result<(), ApiError> {
         let answer = async {
+            let paths = match &request {
+                WorkerRequest::UploadArtifacts { paths } => Some(paths.clone()),
+                WorkerRequest::ReadResults(_)
+                | WorkerRequest::Describe { .. }
+                | WorkerRequest::Upload { .. } => None,
+            };
+            let _held = self.hold(attempt, &location, paths).await?;
             let json = match request {
                 WorkerRequest::ReadResults(_) => unreachable!("it has a target of its own"),
                 WorkerRequest::Describe { max_files, path } => {
@@ -77,9 +100,20 @@ impl OutputService {
         }
     }
 
+    /// Keeps the attempt's files in place while the result lives. Also those that it has lent are then at `paths`.
+    pub async fn hold(
+        &self,
+        attempt: AttemptId,
+        location: &Location,
+        paths: Option<Vec<String>>,
+    ) -> blob::Result<Option<Arc<Loan>>> {
+        let store = self.cache.wrap(&location.owner, self.client(attempt).store());
+        reclaim::hold(&self.dir, attempt, paths.map(|it| (it, store))).await
+    }
+
     /// Stores all output files of an attempt that has exited, unless it has none to keep or they are stored.
     pub async fn store(&self, attempt: AttemptId) -> blob::Result<()> {
-        let data = self.dir.clone();
+        let (data, _held) = (self.dir.clone(), reclaim::hold(&self.dir, attempt, None).await?);
         let find = move || {
             let dir = data
                 .find(attempt)
@@ -153,9 +187,10 @@ impl OutputService {
             )
             .into());
         }
-        let fill = move |sink: &mut dyn Sink| send(location, paths, sink);
+        let (fill, began) = (move |sink: &mut dyn Sink| send(location, paths, sink), file_clock());
         let (summary, ()) =
             blob::upload(&self.client(attempt).store(), &Progress::default(), fill).await?;
+        self.outputs.add(summary.root, attempt, UNIX_EPOCH + began);
         Ok(Uploaded { root: summary.root, missing: Vec::new(), notes: Vec::new() })
     }
 

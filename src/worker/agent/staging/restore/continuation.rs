@@ -162,6 +162,11 @@ impl Continuation {
         origin::write(draft, &origin)
     }
 
+    /// Whether the attempt continues nothing, so that its upload keeps the submitter's times.
+    pub fn is_new(&self) -> bool {
+        self.origin.is_none()
+    }
+
     pub fn replays(&self, plan: &Plan) -> bool {
         self.origin.as_ref().is_some_and(|it| plan.replays(it))
     }

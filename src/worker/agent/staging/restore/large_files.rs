@@ -14,7 +14,7 @@ use drigs_client::spawn_blocking;
 use drigs_core::model::Sort as _;
 
 /// Maximum number of shared files of one layer. Each needs an open descriptor during the download.
-const MAX_FILES: usize = 128;
+pub const MAX_FILES: usize = 128;
 
 /// The cache's files for one download. They are opened in advance, because the download runs with the rights of the job's user, and so
 /// that eviction does not affect it.

@@ -3,6 +3,9 @@
 pub mod continuation;
 pub mod inputs;
 pub mod large_files;
+pub mod lenders;
+pub mod local_outputs;
+pub mod reclaim;
 pub mod snapshot;
 pub mod source;
 pub mod takeover;

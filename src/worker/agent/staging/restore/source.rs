@@ -4,7 +4,7 @@ use std::{sync::Arc, time::SystemTime};
 
 use anyhow::Context as _;
 
-use super::takeover::Earlier;
+use super::{lenders::Lenders, reclaim, takeover::Earlier};
 use crate::agent::staging::plan::Plan;
 use crate::data::attempt_dir::DataDir;
 use drigs_client::api::blob::ChunkStore;
@@ -14,7 +14,7 @@ use drigs_core::model::{AttemptId, Downloads, Millis};
 
 /// Returns the directory that the attempt takes over, or adds to `notices` why it does not.
 pub async fn find_earlier(
-    data: &DataDir,
+    (data, lenders): (&DataDir, &Lenders),
     attempt: AttemptId,
     plan: &Plan,
     (stored, store): (&Downloads, &Arc<dyn ChunkStore>),
@@ -23,6 +23,15 @@ pub async fn find_earlier(
     let (data, plan) = (data.clone(), plan.clone());
     if !plan.is_resumable || plan.nodes > 1 || attempt.is_preparation() {
         return Ok(None);
+    }
+    lenders.withdraw(attempt.task);
+    let (own, cluster) = (data.clone(), plan.cluster.clone());
+    let is_ours =
+        move |dir: &_| Plan::read(dir).is_ok_and(|it| it.is_some_and(|it| it.cluster == cluster));
+    let newest = move || Earlier::newest(&own, attempt).filter(|it| is_ours(&it.1));
+    if let Some((id, _)) = spawn_blocking(newest).await? {
+        let whole = Some((vec![String::new()], store.clone()));
+        reclaim::hold(&data, id, whole).await.context("cannot restore the uploaded files")?;
     }
     let Some(earlier) = spawn_blocking(move || Earlier::find(&data, attempt, &plan)).await? else {
         return Ok(None);

@@ -39,11 +39,15 @@ pub struct Earlier {
 }
 
 impl Earlier {
+    /// Returns the last attempt before `attempt` that has a working directory here.
+    pub fn newest(data: &DataDir, attempt: AttemptId) -> Option<(AttemptId, AttemptDir)> {
+        let mut all = (1..attempt.number).rev().map(|number| AttemptId { number, ..attempt });
+        all.find_map(|id| Some((id, data.find(id).filter(|it| it.files().exists())?)))
+    }
+
     /// `plan` is that of the new `attempt`.
     pub fn find(data: &DataDir, attempt: AttemptId, plan: &Plan) -> Option<Earlier> {
-        let mut all = (1..attempt.number).rev().map(|number| AttemptId { number, ..attempt });
-        let (attempt, dir) =
-            all.find_map(|id| Some((id, data.find(id).filter(|it| it.files().exists())?)))?;
+        let (attempt, dir) = Earlier::newest(data, attempt)?;
         let (old, given, exit) = (Plan::read(&dir).ok()??, GivenFiles::read(&dir), dir.exit()?);
         // The attempt may be from another cluster, or have only one node's files.
         if (&old.cluster, &old.account, old.nodes) != (&plan.cluster, &plan.account, 1)

@@ -2,7 +2,7 @@
 
 use std::{io::ErrorKind, path::PathBuf, sync::Arc};
 
-use super::large_files::LargeFiles;
+use super::{large_files::LargeFiles, local_outputs::LocalOutput};
 use crate::agent::staging::{cache::Cache, space::Shortfall, user::io_error};
 use drigs_client::blob::{self, Content, Dir, Extractor, Layer, Limits};
 use drigs_core::model::Bytes;
@@ -17,6 +17,8 @@ pub struct Target {
     pub shortfall: Arc<Shortfall>,
     /// The subdirectory that gets what is replaced or deleted.
     pub originals: Option<PathBuf>,
+    /// Where this worker has the layer's files.
+    pub local: Option<Arc<LocalOutput>>,
 }
 
 /// Applies the deletions of `layer`, and writes the rest. With the `cache` of the job's owner, large files share their blocks with that.
@@ -53,7 +55,11 @@ async fn write(
         kept.map(|(path, it)| (path.clone(), matches!(it.content, Content::Directory))),
     );
     // The drafts can be renamed or removed only with the worker's rights, so the thread does not own them.
-    let (large, drafts) = LargeFiles::take(cache, &mut layer).await?;
+    let (mut large, drafts) = LargeFiles::take(cache, &mut layer).await?;
+    if let Some(local) = target.local.clone() {
+        (large.cached, layer) =
+            blob::on_thread(move || Ok((local.take(&mut layer), layer))).await?;
+    }
     let write = move |download: blob::Download| {
         let dir = (target.enter)()?;
         for (path, stays_dir) in kept {

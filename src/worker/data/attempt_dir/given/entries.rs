@@ -10,7 +10,7 @@ use std::{
 };
 
 use rustix::fs::{
-    AtFlags, FileType, Stat, Timespec, Timestamps, UTIME_OMIT, fstat, readlinkat, utimensat,
+    AtFlags, FileType, Stat, Timespec, Timestamps, UTIME_OMIT, readlinkat, utimensat,
 };
 
 use crate::data::{attempt_dir::FILES, own_names};
@@ -45,7 +45,8 @@ pub struct Found<'a> {
 pub fn set_times(dir: &Path, time: &dyn Fn(&Path) -> Option<SystemTime>) -> io::Result<()> {
     let mut result = Ok(());
     walk(&dir.join(FILES), &BTreeSet::new(), &mut |it| {
-        if let Some(at) = it.path.filter(|_| it.kind.is_file()).and_then(time).map(unix_time) {
+        let at = it.path.filter(|_| it.kind.is_file()).and_then(time).map(unix_time);
+        if let Some(at) = at.filter(|at| *at != it.modified_at()) {
             let last_modification =
                 Timespec { tv_sec: at.as_secs() as _, tv_nsec: at.subsec_nanos().into() };
             let times = Timestamps {
@@ -70,7 +71,7 @@ impl Found<'_> {
         name.starts_with(b".") && own_names::is_temporary(OsStr::from_bytes(name))
     }
 
-    fn modified_at(&self) -> Duration {
+    pub(super) fn modified_at(&self) -> Duration {
         stat_time(self.stat.st_mtime, self.stat.st_mtime_nsec)
     }
 
@@ -103,8 +104,7 @@ pub fn walk(
     // For each directory's inode: its path, and whether it is marked.
     let (mut dirs, mut is_complete) = (BTreeMap::<u64, (Option<PathBuf>, bool)>::new(), true);
     // While the job runs, `root` may be a link; see `project_dir::Method::Move`.
-    let walked = tree::walk(&root.join("."), &mut |parent, name, stat| {
-        let above = fstat(parent).map_or(0, |it| it.st_ino);
+    let walked = tree::walk_with_inodes(&root.join("."), &mut |(parent, above), name, stat| {
         let (dir, is_marked) =
             dirs.entry(above).or_insert_with(|| (Some(PathBuf::new()), marked.contains(&above)));
         let path = dir.as_ref().map(|it| it.join(OsStr::from_bytes(name.to_bytes())));
