@@ -69,6 +69,8 @@ class Transfers:
         except DrigsError as error:
             if kept := re.search("kept your different .*", str(error), re.DOTALL):
                 raise FileExistsError(kept[0].replace("`", "'")) from None
+            if str(error).startswith("only workers have"):
+                raise _exception("CONFLICT", 1, str(error)) from None
             if "exists in the destination and is not a" in str(error):
                 raise FileExistsError(str(error)) from None
             if not isinstance(error, Unreachable) and (local := re.search(r"^cannot write.* \(os error (\d+)\)", str(error))):

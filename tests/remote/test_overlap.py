@@ -225,13 +225,13 @@ class Preparations(OverlapTest):
         for name in "files", "rows":
             (self.dir / name).write_bytes(os.urandom(4 << 20))
         self.cluster.drigs("dataset", "create", "theirs", "rows", "--shared", token=self.bob)
-        first = self.occupy()
+        first, checked = self.occupy(), set(self.worker.data.glob("checked-datasets/*"))
         flags = ["--files", "files", *self.dataset("echo fill >>/var/tmp/order"), "--dataset", "bob/theirs=set", "--input", f"{source}=."]
         job = self.submit(*flags, "--setup", "echo setup >>/var/tmp/order", *sh("ls files set/rows data; echo got $(cat /var/tmp/order)"))
         self.assertIn("SUCCESS", self.preparation(job))
         self.assertEqual(self.status(job), "QUEUED")
         # The check asks the leader, so at the job's start it would wait behind the upload of the job before.
-        self.assertEqual(len(list(self.worker.data.glob("checked-datasets/*"))), 1)
+        self.assertEqual(len(set(self.worker.data.glob("checked-datasets/*")) - checked), 1)
         self.assertLess(self.received_for(["cancel", first], job), 1 << 20)
         self.assertEqual(self.got(job), ["fill setup"])
         wait_for("the preparation to be deleted", lambda: not list(self.worker.data.glob("*/*.4294967295.*")))

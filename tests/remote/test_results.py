@@ -172,6 +172,7 @@ class Results(ClusterTest):
             shutil.rmtree(controller.data)
             cluster.drigs("cluster", "restore", "backup", "--data-dir", controller.data, "--id", 1, "--peers", f"1={controller.address}")
             controller.start()
+            cluster.drigs("worker", "delete", "--yes", cluster.workers[0].name)
             cluster.add_worker()
             cluster.drigs("requeue", job)
             cluster.wait_for_state(job, "COMPLETED")
