@@ -8,7 +8,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from project_helpers import ProjectTest, on, sh, until_exists
+from loop_disk import loop_disk
+from project_helpers import ProjectTest, leave_free, on, sh, until_exists
 
 #: Prints what a directory has, and then does the changes in its argument.
 PROGRAM = """
@@ -151,6 +152,22 @@ class Lending(ProjectTest):
         self.cluster.drigs("update", job, "--artifacts", "data/b/*/7")
         stored = self.cluster.drigs("cp", "--from", "store", f"{job}:{PARTS[4]}/7", "-").stdout
         self.assertEqual(stored, (self.dir / PARTS[4] / "7").read_text())
+
+    def test_an_absolute_link_to_a_lent_file_is_stored(self):
+        self.finish(job := self.cluster.submit("--files", ".", *sh(f"ln -s $PWD/{PARTS[0]}/0 chosen; touch result")))
+        self.run_program()
+        reader = self.cluster.submit("--empty-dir", "--input", f"{job}=.", *sh("echo got $(readlink chosen)"))
+        self.assertEqual(self.got(reader), [f"{PARTS[0]}/0"])
+
+    def test_a_full_disk_does_not_block_a_lenders_output_files(self):
+        self.disk = self.enterContext(loop_disk())
+        worker = self.add_worker(has_tools=False, disk=self.disk)
+        self.addCleanup(self.cluster.drigs, "worker", "drain", worker.name, token=self.cluster.secret)
+        job, _, first = self.run_program([("add", PARTS[0])], *on(worker))
+        self.assertGreater(len(self.run_program((), *on(worker))[2] & first), 500)
+        leave_free(self, 1 << 20)
+        self.assertIn("uploaded files are left out", self.cluster.drigs("cp", f"{job}:", "rescued").stderr)
+        self.assertEqual((self.dir / "rescued" / PARTS[0] / "result").read_text(), "new")
 
     def test_a_resume_copies_large_files_only_while_they_are_as_they_were_stored(self):
         script = "[ -e model ] || { yes | head -c 3M >model; truncate -s 9M sparse; }; echo got $(head -c 1 model) $(du -k sparse)"

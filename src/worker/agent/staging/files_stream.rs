@@ -8,6 +8,7 @@ use super::{
     gang::live_copy::LiveCopy,
     output::shares::Shares,
     plan::Plan,
+    restore::reclaim,
     user::{self, WorkingDir, io_error},
 };
 use crate::data::attempt_dir::{AttemptDir, DataDir, Launch};
@@ -55,9 +56,15 @@ impl Location {
         let mut writer = std::io::BufWriter::with_capacity(FRAME_BYTES, SyncIoBridge::new(stream));
         let send = move || {
             let foreign = Shares::unchanged_foreign(&self.dir);
+            let is_partial = reclaim::lacks(&self.dir, std::slice::from_ref(&path));
             let (gang, top) = (self.gang.take(), self.enter()?);
             let mut omissions = gang.map(|it| it.omissions(&top)).transpose()?.unwrap_or_default();
             omissions.files.extend(foreign);
+            if is_partial {
+                omissions.note = Some(String::from(
+                    "the job's unchanged uploaded files are left out, because they have expired or the worker's disk is full",
+                ));
+            }
             if !omissions.files.is_empty() {
                 // The copy names them by the requested path, which may lead through links.
                 let (real, named) = (

@@ -37,7 +37,15 @@ impl WorkingDir {
 
     /// Returns the `target` of the link at `path`, as a relative one if it is absolute and leads into this directory.
     pub fn relative_target(&self, path: &Path, target: &Path) -> PathBuf {
-        let inside = target.is_absolute().then(|| self.root().resolve(target).ok()?).flatten();
+        // The target may be an uploaded file that the attempt has lent.
+        let absent = |_| {
+            let rest = self.names.iter().find_map(|it| target.strip_prefix(it).ok())?;
+            rest.iter().all(|it| it != "..").then(|| rest.to_owned())
+        };
+        let inside = target
+            .is_absolute()
+            .then(|| self.root().resolve(target).unwrap_or_else(absent))
+            .flatten();
         inside.map_or_else(
             || target.to_owned(),
             |it| blob::link_target(&path.with_file_name(""), &it),

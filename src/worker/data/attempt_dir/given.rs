@@ -36,6 +36,8 @@ const RECORD: &str = "given-files";
 /// Name of the record of a [`loan`], and the size of its token and root.
 const LOAN: &str = "loan";
 const LOAN_HEADER_BYTES: usize = 48;
+/// Held from reading a finished attempt's record until it is written again.
+pub(super) static REWRITING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
 
 #[derive(Clone, Debug, Default)]
 pub struct GivenFiles {

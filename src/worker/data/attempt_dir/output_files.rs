@@ -10,7 +10,7 @@ use rustix::fs::{AtFlags, unlinkat};
 
 use super::{
     AttemptDir,
-    given::{Found, GivenFiles, Source, walk},
+    given::{Found, GivenFiles, REWRITING, Source, walk},
 };
 use crate::system::files::create_private;
 use crate::system::space::Amount;
@@ -104,8 +104,10 @@ pub fn is_incomplete(dir: &AttemptDir) -> bool {
 
 /// Deletes the unchanged given files. Skips those that cannot be deleted, and all if that cannot be recorded.
 pub fn delete_unchanged(dir: &AttemptDir) {
-    let mut given = GivenFiles::read(dir);
-    if given.begin_stripping(dir).is_ok() {
+    let (turn, mut given) = (REWRITING.lock(), GivenFiles::read(dir));
+    let begun = given.begin_stripping(dir);
+    drop(turn);
+    if begun.is_ok() {
         delete_where(dir, &given, &|_, is_output| !is_output);
     }
 }

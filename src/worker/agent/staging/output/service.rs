@@ -23,7 +23,7 @@ use crate::agent::staging::{
 use crate::data::attempt_dir::{
     AttemptDir, DataDir, create_private,
     given::{GivenFiles, loan::Loan},
-    output_files,
+    is_full, output_files,
 };
 use crate::data::checkpoint_dir::listing::Version;
 use crate::data::handover::Status;
@@ -108,7 +108,13 @@ impl OutputService {
         paths: Option<Vec<String>>,
     ) -> blob::Result<Option<Arc<Loan>>> {
         let store = self.cache.wrap(&location.owner, self.client(attempt).store());
-        reclaim::hold(&self.dir, attempt, paths.map(|it| (it, store))).await
+        match reclaim::hold(&self.dir, attempt, paths.map(|it| (it, store))).await {
+            // A full disk would have cost the attempt those files anyway, and must not block its output files.
+            Err(blob::Error::Io { source, .. }) if is_full(&source) => {
+                reclaim::hold(&self.dir, attempt, None).await
+            }
+            held => held,
+        }
     }
 
     /// Stores all output files of an attempt that has exited, unless it has none to keep or they are stored.

@@ -10,7 +10,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use crate::agent::staging::{draft::Draft, plan::Plan, user};
@@ -28,6 +28,8 @@ const BYTES_PER_FILE: u64 = 32 << 10;
 const MAX_OFFERS: usize = 256;
 /// A download waits for a lender that has just ended, for as long as a copy at 1 GB/s would take, and at most this long.
 const MAX_WAIT: Duration = Duration::from_secs(1);
+/// While two uploads are compared, nothing can read or delete the lender's files.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The attempts that can lend their upload once they have finished, oldest first. A new agent has none, so no file is from before a
@@ -116,12 +118,13 @@ impl Lenders {
         };
         let mut common = None;
         if offer.upload != upload.summary().root {
-            match async { Tree::open(store, offer.upload).await?.common_paths(upload).await }.await
-            {
-                Ok(paths) => common = Some(with_parents(paths)),
-                // The lender's upload has expired.
-                Err(_) => return Ok(Borrowed::default()),
-            }
+            let compare =
+                async { Tree::open(store, offer.upload).await?.common_paths(upload).await };
+            // The lender's upload may have expired.
+            let Ok(Ok(paths)) = timeout(COMPARISON_TIMEOUT, compare).await else {
+                return Ok(Borrowed::default());
+            };
+            common = Some(with_parents(paths));
         }
         let (draft, lender) = (draft.clone(), dir.clone());
         let move_all = move || {

@@ -38,7 +38,8 @@ pub async fn hold(
     Ok(Some(loan))
 }
 
-fn lacks(dir: &AttemptDir, paths: &[String]) -> bool {
+/// Whether a lent file is at one of `paths`. Blocks.
+pub fn lacks(dir: &AttemptDir, paths: &[String]) -> bool {
     let (given, top) = (GivenFiles::read(dir), user::WorkingDir::open(&dir.files(), Vec::new()));
     let Ok(top) = top else { return false };
     paths.iter().any(|path| {

@@ -13,7 +13,7 @@ use std::{
 };
 
 use super::entries::{DIRECTORY, RESTORED, encode_entries, set_times, walk};
-use super::{GivenFiles, LOAN as FILE, LOAN_HEADER_BYTES as HEADER_BYTES};
+use super::{GivenFiles, LOAN as FILE, LOAN_HEADER_BYTES as HEADER_BYTES, REWRITING};
 use crate::data::attempt_dir::AttemptDir;
 use crate::system::{files::create_private, tree::Next};
 use drigs_core::model::BlobHash;
@@ -112,6 +112,9 @@ impl Loan {
 
     /// Ends the loan, once all lent files are written again.
     pub fn settle(&self, dir: &AttemptDir) -> io::Result<()> {
+        // After a power cut, a truncated file would count as output.
+        rustix::fs::syncfs(&self.0)?;
+        let _turn = REWRITING.lock();
         let (mut given, mut identities) = (GivenFiles::read(dir), HashMap::new());
         let time = |path: &Path| Some(UNIX_EPOCH + Duration::from_nanos(*given.lent.get(path)?));
         set_times(dir.path(), &time)?;
