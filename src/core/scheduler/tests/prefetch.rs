@@ -52,9 +52,9 @@ fn prefetch_depth_covers_400_milliseconds() {
         7 ended in 70 ms: 0
         8 ended in 8 ms: 128
         100 ended in 100 ms: 128
-        100 ended in 1000 ms: 20
-        100 ended in 5000 ms: 4
-        100 ended in 9900 ms: 2
+        100 ended in 1000 ms: 40
+        100 ended in 5000 ms: 8
+        100 ended in 9900 ms: 4
         100 ended in 11000 ms: 0
     "#]]
     .assert_eq(&shown);
@@ -67,7 +67,9 @@ fn already_prefetched_tasks_are_counted() {
     assert_eq!(fixture.run("plan"), "1 wait: RESOURCES\n");
     fixture.run("end 1.100.1 ok");
     expect![[r#"
-        1.122 -> a (prefetch)
+        1.142 -> a (prefetch)
+        1.143 -> a (prefetch)
+        1.144 -> a (prefetch)
         1 wait: RESOURCES
     "#]]
     .assert_eq(&fixture.run("plan"));
@@ -124,7 +126,7 @@ fn prefetch_depth_shrinks_at_the_end_of_an_array() {
         format!("{queued} left: {} prefetched\n", prefetched(&fixture))
     };
     expect![[r#"
-        30 left: 20 prefetched
+        30 left: 30 prefetched
         20 left: 20 prefetched
         9 left: 8 prefetched
         3 left: 2 prefetched
