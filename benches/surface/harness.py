@@ -62,6 +62,7 @@ class Bench(contextlib.ExitStack):
         path = f"{root}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}:{TOOLS}/conda/bin"
         modules = ":".join(map(os.path.abspath, (os.environ.get("PYTHONPATH") or str(ROOT / "python")).split(":")))
         self.env = {**os.environ, "PATH": path, "PYTHONPATH": modules, "DRIGS_BIN": str(PROGRAM), "LC_ALL": "C.UTF-8"}
+        self.env.pop("PYTHONUNBUFFERED", None)
         # An installed client has compiled modules.
         self.env |= {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": f"{root}/bytecode"}
         self.local = Scope(self.env)
