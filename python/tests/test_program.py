@@ -19,13 +19,12 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import drigs
 import local
+from drigs import program, transfers
 from drigs_testing import DRIGS, TIMEOUT, reserved_address
 from fake import Fake
 from test_selection import SEEDS, git, grow, write
-
-import drigs
-from drigs import program, transfers
 
 ROUTES = "program", "program over HTTP", "Python"
 
