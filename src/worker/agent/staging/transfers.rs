@@ -77,7 +77,7 @@ pub struct Transfers {
     reads: watch::Sender<()>,
     /// Each attempt sends at most once.
     captured: (mpsc::UnboundedSender<AttemptId>, mpsc::UnboundedReceiver<AttemptId>),
-    /// Each job's [`Download::turn`].
+    /// One lock for each job, which makes its tasks download one at a time.
     turns: BTreeMap<JobId, Weak<Mutex<()>>>,
 }
 

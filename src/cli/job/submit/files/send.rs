@@ -21,7 +21,7 @@ use drigs_client::blob::{
 use drigs_client::spec::files::{Selected, Selection};
 use drigs_core::model::{BlobHash, Bytes, Collect as _, Sort as _, TreeRef};
 
-/// An upload with fewer bytes and files is not cached, because reading it takes no noticeable time.
+/// An upload below both of these limits is not cached, because reading it takes no noticeable time.
 const MIN_CACHED_SIZE: Bytes = Bytes::from_mib(16);
 const MIN_CACHED_FILES: usize = 2000;
 /// How long an unused cache file is kept.

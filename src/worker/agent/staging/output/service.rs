@@ -100,7 +100,7 @@ impl OutputService {
         }
     }
 
-    /// Keeps the attempt's files in place while the result lives. Also those that it has lent are then at `paths`.
+    /// Keeps the attempt from lending files until the result is dropped. First restores its lent files, if any is below `paths`.
     pub async fn hold(
         &self,
         attempt: AttemptId,

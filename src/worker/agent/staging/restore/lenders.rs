@@ -61,7 +61,7 @@ struct Offer {
 #[derive(Default)]
 pub struct Borrowed {
     pub paths: Vec<PathBuf>,
-    /// Whether those are the whole upload.
+    /// Whether `paths` covers the whole upload.
     pub is_all: bool,
     /// See [`Offer::times`].
     pub times: Option<TreeRef>,
@@ -201,7 +201,7 @@ impl Lenders {
 
 type Taken = (Offer, AttemptDir, Loan);
 
-/// An upload lists only its empty directories.
+/// Adds the ancestors of `paths`, because an upload has no entry for a directory that contains files.
 fn with_parents(mut paths: HashSet<PathBuf>) -> HashSet<PathBuf> {
     let parents = HashSet::<&Path>::from_iter(paths.iter().filter_map(|it| it.parent()));
     let all = Vec::from_iter(parents.into_iter().flat_map(Path::ancestors).map(Path::to_owned));

@@ -1,4 +1,4 @@
-//! Writes the files that an attempt has [lent](super::lenders) again, because something needs its whole directory.
+//! Restores the files that a finished attempt has [lent](super::lenders), when a copy, an artifact or a retry needs them.
 
 use std::{collections::HashSet, path::PathBuf, sync::Arc};
 

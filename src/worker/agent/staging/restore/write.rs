@@ -17,7 +17,7 @@ pub struct Target {
     pub shortfall: Arc<Shortfall>,
     /// The subdirectory that gets what is replaced or deleted.
     pub originals: Option<PathBuf>,
-    /// Where this worker has the layer's files.
+    /// The directory on this worker from which the layer was made. Its unchanged large files are copied, not downloaded.
     pub local: Option<Arc<LocalOutput>>,
 }
 

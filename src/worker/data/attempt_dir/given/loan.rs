@@ -18,7 +18,7 @@ use crate::data::attempt_dir::AttemptDir;
 use crate::system::{files::create_private, tree::Next};
 use drigs_core::model::BlobHash;
 
-/// The locked record.
+/// An attempt's open `loan` file. Its lock is released when this is dropped.
 pub struct Loan(File);
 
 /// What an attempt has lent.
@@ -28,7 +28,7 @@ pub struct Lent {
     pub tops: Vec<PathBuf>,
     /// Those, and everything below them.
     pub paths: Vec<PathBuf>,
-    /// Whether those are all that it was given.
+    /// Whether `paths` covers everything that the attempt started with.
     pub is_all: bool,
 }
 
