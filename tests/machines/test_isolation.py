@@ -53,4 +53,5 @@ class Isolation(MachinesTest):
         self.assertNotIn("unused", a.shell(clean))
         self.assertEqual(a.shell(listing), before)
         ann.drigs("cancel", *jobs)
-        wait_for("the lock to end with the job", lambda: "chosen" not in a.shell(clean))
+        # It exits with 73 if the worker deletes a directory at the same time.
+        wait_for("the lock to end with the job", lambda: "chosen" not in a.shell(clean.replace(";", " || [ $? = 73 ];")))
