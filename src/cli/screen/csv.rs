@@ -3,6 +3,8 @@
 use drigs_core::model::Sort as _;
 use serde_json::{Map, Value};
 
+const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
+
 /// Formats an array as one row per element, and any other value as a single row.
 pub fn text(value: &Value, header: bool) -> String {
     let rows = match value {
@@ -30,13 +32,18 @@ pub fn text(value: &Value, header: bool) -> String {
 }
 
 /// Formats rows of text. A number stays as it is, also if it is negative.
-pub fn from_rows(rows: impl Iterator<Item = Vec<String>>) -> String {
+pub fn from_rows(rows: impl Iterator<Item = Vec<impl AsRef<str>>>) -> String {
     let mut lines = csv::Writer::from_writer(Vec::new());
     let is_number = |text: &str| text.parse::<f64>().is_ok_and(f64::is_finite);
     for row in rows {
-        let cells =
-            row.into_iter().map(|it| if is_number(&it) { it } else { escape_formulas(&it) });
-        lines.write_record(cells).expect("all rows have the same number of columns");
+        for cell in row.iter().map(AsRef::as_ref) {
+            let written = match !cell.contains(FORMULA_STARTS) || is_number(cell) {
+                true => lines.write_field(cell),
+                false => lines.write_field(escape_formulas(cell)),
+            };
+            written.expect("writing to a Vec cannot fail");
+        }
+        lines.write_record(None::<&str>).expect("all rows have the same number of columns");
     }
     let text = lines.into_inner().expect("writing to a Vec cannot fail");
     String::from_utf8(text).expect("the cells are UTF-8")
@@ -64,7 +71,7 @@ fn cell(value: &Value) -> String {
 fn escape_formulas(text: &str) -> String {
     let escape = |part: &str| {
         let start = part.trim_start_matches(|c: char| c.is_whitespace() || c == '"');
-        let is_formula = start.starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠']);
+        let is_formula = start.starts_with(FORMULA_STARTS);
         if is_formula { format!("'{part}") } else { part.to_owned() }
     };
     text.split_inclusive([';', '\t', '\r', '\n']).map(escape).collect()

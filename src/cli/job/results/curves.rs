@@ -1,6 +1,6 @@
 //! `drigs results --curves`: prints the points of the tasks' curves.
 
-use std::collections::BTreeSet;
+use std::{borrow::Cow, collections::BTreeSet, iter::repeat_n};
 
 use futures::{StreamExt as _, TryStreamExt as _};
 
@@ -14,6 +14,8 @@ use drigs_core::model::counted;
 const MAX_POINTS: usize = 2_000_000;
 /// The number of lines that are formatted at a time.
 const CHUNK: usize = 1000;
+
+pub type Line<'a> = Vec<Cow<'a, str>>;
 
 /// `has_attempts` adds each point's attempt, and the abandoned points.
 pub async fn run(
@@ -66,29 +68,39 @@ pub async fn run(
 /// Prints lines as CSV or as a table, without holding them all. A table's first column is `TASK`, and its steps are aligned right.
 pub fn print<'a>(
     header: &[&str],
-    lines: &dyn Fn() -> Box<dyn Iterator<Item = Vec<String>> + 'a>,
+    lines: &dyn Fn() -> Box<dyn Iterator<Item = Line<'a>> + 'a>,
     screen: &mut Screen<'_>,
 ) -> Result<(), Failure> {
     let is_csv = screen.format == Format::Csv;
     let title = |it: &&str| {
         if is_csv { (*it).to_owned() } else { it.trim_end_matches("_id").to_uppercase() }
     };
-    let titles = screen.header.then(|| Vec::from_iter(header.iter().map(title)));
+    let titles = screen.header.then(|| Vec::from_iter(header.iter().map(title).map(Cow::from)));
     let mut widths = vec![0; header.len()];
     for line in titles.clone().into_iter().chain(lines()).take_while(|_| !is_csv) {
         widths.iter_mut().zip(line).for_each(|(width, it)| *width = it.chars().count().max(*width));
     }
-    let draw = |line: Vec<String>| {
-        let cells = line.iter().map(|it| it.replace('\n', "\\n")).zip(&widths).zip(header);
-        let cells = cells.map(|((it, width), name)| {
-            if *name == "step" { format!("{it:>width$}") } else { format!("{it:width$}") }
-        });
-        format!("{}\n", Vec::from_iter(cells).join("  ").trim_end())
+    let draw = |mut all: String, line: Line<'_>| {
+        let start = all.len();
+        for ((cell, width), name) in line.iter().zip(&widths).zip(header) {
+            let cell = if cell.contains('\n') { &cell.replace('\n', "\\n").into() } else { cell };
+            let padding = width.saturating_sub(cell.chars().count());
+            let before = if *name == "step" { padding } else { 0 };
+            all.extend(repeat_n(' ', before));
+            all.push_str(cell);
+            all.extend(repeat_n(' ', padding - before + 2));
+        }
+        all.truncate(start + all[start..].trim_end().len());
+        all + "\n"
     };
     let mut rest = titles.into_iter().chain(lines()).peekable();
     while rest.peek().is_some() {
         let chunk = rest.by_ref().take(CHUNK);
-        screen.print(&if is_csv { csv::from_rows(chunk) } else { chunk.map(draw).collect() })?;
+        screen.print(&if is_csv {
+            csv::from_rows(chunk)
+        } else {
+            chunk.fold(String::new(), draw)
+        })?;
     }
     Ok(())
 }
@@ -98,21 +110,21 @@ fn lines<'a>(
     curve: &'a Curve,
     view: &'a View,
     has_attempts: bool,
-) -> impl Iterator<Item = Vec<String>> + 'a {
+) -> impl Iterator<Item = Line<'a>> + 'a {
     let line = move |point: &Point, at: Option<usize>| {
         let mut line = vec![
-            task.task_id.clone(),
-            curve.name.clone(),
-            curve.axis.clone(),
-            text(point.step),
-            text(point.value),
+            Cow::from(&task.task_id),
+            Cow::from(&curve.name),
+            Cow::from(&curve.axis),
+            text(point.step).into(),
+            text(point.value).into(),
         ];
         let smoothed = curve.smoothed.as_ref().zip(at).map(|(all, at)| text(all[at]));
-        line.extend(view.smooth.map(|_| smoothed.unwrap_or_default()));
+        line.extend(view.smooth.map(|_| smoothed.unwrap_or_default().into()));
         if has_attempts {
             line.extend([
-                task.attempts.get(point.origin as usize).cloned().unwrap_or_default(),
-                at.is_none().to_string(),
+                task.attempts.get(point.origin as usize).map(Cow::from).unwrap_or_default(),
+                at.is_none().to_string().into(),
             ]);
         }
         line

@@ -116,6 +116,7 @@ pub async fn curves(
             .chain([it.axis.clone()])
             .chain(numbers)
             .chain([it.count[at].to_string()])
+            .map(Into::into)
             .collect()
     };
     curves::print(

@@ -69,5 +69,7 @@ pub fn number(text: &str) -> Option<Number> {
 
 /// Returns the shortest text that reads back as `number`.
 pub fn text(number: f64) -> String {
-    format!("{number:?}").trim_end_matches(".0").to_owned()
+    let mut text = format!("{number:?}");
+    text.truncate(text.trim_end_matches(".0").len());
+    text
 }
