@@ -59,7 +59,8 @@
 ///   its contents.
 /// - 36: a job can run without the device filter. A GPU that waits for its driver causes no alert. A job can have patterns for
 ///   its results, and can name their source later.
-pub const FEATURE_LEVEL: u32 = 36;
+/// - 37: a resumed job can start on the original's worker before the output files are stored.
+pub const FEATURE_LEVEL: u32 = 37;
 
 /// The lowest feature level at which a cluster serves: that of the previous release. A leader raises an older cluster to it first.
 /// Only the code that replays stored log entries or reads stored rows looks at lower levels.
@@ -175,3 +176,5 @@ pub const SHELL_LEVEL: u32 = 35;
 pub const DRIVERS_LEVEL: u32 = 36;
 /// First feature level with patterns for results, and at which their source can change.
 pub const NAMED_RESULTS_LEVEL: u32 = 36;
+/// First feature level at which a job can [start early](crate::model::BlobChange::StartEarly).
+pub const EARLY_START_LEVEL: u32 = 37;

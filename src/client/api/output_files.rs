@@ -156,6 +156,8 @@ pub struct Description {
     pub is_expendable: bool,
     pub file_count: u64,
     pub size: Bytes,
+    /// Whether the worker can copy the files into another attempt's directory, without deleting anything to make room.
+    pub can_copy: bool,
     /// How much of the time for which the files are kept has passed.
     pub age: Millis,
     /// That time, if it differs from the cluster's retention period.

@@ -139,6 +139,12 @@ impl Version {
         Ok(Some(match &item.content {
             Content::Directory => Version::Directory,
             Content::File(it) => Version::File(it.hash().await?),
+            Content::Local(file) => {
+                let (open, mut hasher) = (file.open.clone(), blake3::Hasher::new());
+                let failed = |error| Error::io("cannot read an output file", error);
+                let hash = move || Ok(hasher.update_reader(open()?).map_err(failed)?.finalize());
+                Version::File(super::on_thread(hash).await?)
+            }
             Content::Symlink(target) => Version::Link(target.clone()),
             Content::Deleted => return Ok(None),
         }))

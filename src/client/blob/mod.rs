@@ -47,7 +47,7 @@ pub use self::entry::{
 pub use self::error::{Error, Result};
 pub use self::extract::Extractor;
 pub use self::layer::{
-    Content, Extent, Item, Layer,
+    Content, Extent, Item, Layer, LocalFile,
     about::{About, Location, Origin},
 };
 pub use self::links::{Root, link_target};

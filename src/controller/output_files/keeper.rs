@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedMutexGuard, Semaphore};
 
+use super::early_start;
 use crate::{
     blobs::Storage,
     calls::replica::Replica,
@@ -23,7 +24,7 @@ use drigs_client::api::{
     stream::{StreamRequest, StreamTarget},
 };
 use drigs_client::blob::{self, Tree};
-use drigs_core::model::{BlobKey, BlobKind, BlobRef, Collect as _, TaskId, UserName};
+use drigs_core::model::{BlobKey, BlobKind, BlobRef, Collect as _, JobId, TaskId, UserName};
 use drigs_core::state::Rejection;
 
 /// Maximum number of uploads of one user at a time, and of the tasks of one job that are handled at a time.
@@ -108,6 +109,17 @@ impl Keeper {
         owner: &UserName,
         paths: &[String],
     ) -> Result<BlobKey, Obstacle> {
+        self.store_for(None, run, owner, paths).await
+    }
+
+    /// Like [`store`](Self::store). The job that is `resuming` from these files may start beside them meanwhile.
+    pub async fn store_for(
+        &self,
+        resuming: Option<JobId>,
+        run: &Run,
+        owner: &UserName,
+        paths: &[String],
+    ) -> Result<BlobKey, Obstacle> {
         let key = BlobKey::new(BlobKind::Output, run.attempt, run.node);
         let (_turn, mut paths) = (self.turn(key).await, paths.to_vec());
         if let Some(old) = self.stored(key) {
@@ -140,6 +152,9 @@ impl Keeper {
                 quota,
             })
             .into());
+        }
+        if let Some(job) = resuming {
+            early_start::offer(&self.replica, job, run, &found).await;
         }
         let is_complete = paths.is_empty();
         let uploaded = self.upload(run, owner, WorkerRequest::Upload { paths }).await?;

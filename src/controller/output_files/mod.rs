@@ -2,6 +2,7 @@
 //! `docs/internals/decisions/0078-output-files.md`.
 
 mod artifacts;
+mod early_start;
 mod keeper;
 mod listing;
 pub mod named_results;
@@ -25,8 +26,9 @@ use drigs_client::api::{
     output_files::{OutputFilter, OutputReport, StoreProgress, StoreRequest},
 };
 
-/// How often the leader looks for jobs that have begun to wait for output files.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The leader looks for jobs that wait for output files after each change of the state, within these limits.
+const MIN_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(derive_more::Debug)]
 #[debug("OutputFiles")]
@@ -58,8 +60,10 @@ impl OutputFiles {
     pub async fn serve_waiting_jobs(self: Arc<Self>) {
         let (replica, mut tasks) =
             (&self.keeper.replica, BTreeMap::<_, AbortOnDropHandle<()>>::new());
+        let mut applied = replica.raft.applied();
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(MIN_INTERVAL).await;
+            let _ = tokio::time::timeout(MAX_INTERVAL, applied.changed()).await;
             let mut due = BTreeSet::new();
             if replica.term().is_some() {
                 replica.raft.read(|state| {

@@ -2,15 +2,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
-    pin::pin,
     sync::Arc,
     time::Duration,
 };
 
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::{
-    artifacts,
+    artifacts, early_start,
     keeper::{self, Keeper, Obstacle, last_attempt},
     listing, sources,
 };
@@ -58,24 +57,29 @@ struct Resumption<'a> {
 pub async fn serve(keeper: Arc<Keeper>, id: JobId) {
     let replica = &keeper.replica;
     let propose = async |change| replica.propose(Command::ChangeBlobs(change)).await.map(drop);
+    let has =
+        |test: &dyn Fn(&Job) -> bool| replica.raft.read(|it| it.jobs.get(&id).is_some_and(test));
+    let may_start = || has(&|it| it.early_worker().is_some());
+    let has_started = || replica.raft.read(|it| it.tasks_of(id).any(|it| it.1.attempt().is_some()));
     let explain = async |reason: String| {
-        if replica.raft.read(|it| it.jobs.get(&id).and_then(Job::awaited_output) != Some(&reason)) {
+        if may_start() || has(&|it| it.awaited_output() != Some(&reason)) {
             let _ = propose(BlobChange::Await { job: id, reason }).await;
         }
     };
     while let Some(job) = replica.raft.read(|it| it.jobs.get(&id).cloned()) {
         let (began, mut source) = (Instant::now(), id);
-        let result = {
-            let mut work = pin!(provide(&keeper, id, &job, &mut source));
-            match timeout(TRANSFER_TIME, &mut work).await {
-                Ok(result) => result,
-                Err(_) => {
-                    let explained = explain(String::from(
-                        "waiting until the output files that it needs are stored",
-                    ));
-                    futures::join!(work, explained).0
+        let keep_explained = async {
+            loop {
+                let could_start = may_start();
+                sleep(early_start::WINDOW).await;
+                if could_start || began.elapsed() > TRANSFER_TIME && !may_start() {
+                    explain("waiting until the output files that it needs are stored".into()).await;
                 }
             }
+        };
+        let result = tokio::select! {
+            result = provide(&keeper, id, &job, &mut source) => result,
+            never = keep_explained => never,
         };
         let result = match result {
             Ok(change) => propose(change).await.map_err(Obstacle::from),
@@ -86,6 +90,13 @@ pub async fn serve(keeper: Arc<Keeper>, id: JobId) {
             Err(Obstacle::Temporary(cause)) => {
                 explain(format!("waiting for the output files of job {source}, because {cause}"))
                     .await;
+            }
+            // Only a retry would need the stored files.
+            Err(obstacle) if has_started() => {
+                explain(format!("cannot store the output files: {}", obstacle.cause())).await;
+                while has_started() {
+                    sleep(MIN_PAUSE).await;
+                }
             }
             Err(obstacle) => {
                 let mut reason =
@@ -205,6 +216,11 @@ impl Resumption<'_> {
     async fn inherit(&self, old: u32, new: u32) -> Result<Inheritance, Obstacle> {
         let (task, remote) =
             (TaskId { job: self.source.job, index: old }, self.original.spec.remote());
+        // After an early start, a resumable job's own snapshot has all that it needs.
+        let own_snapshot = self.blobs(TaskId { job: self.id, index: new }, BlobKind::Checkpoint);
+        if self.job.spec.remote().resumable && own_snapshot.iter().any(|it| it.0.attempt > 0) {
+            return Ok(Inheritance::default());
+        }
         let runs = self.keeper.runs(task).await?;
         let copied = self
             .blobs(task, BlobKind::Output)
@@ -229,8 +245,7 @@ impl Resumption<'_> {
             }
             (snapshot, is_last) = (Vec::new(), true);
         }
-        let has_snapshot =
-            !snapshot.is_empty() || !keys(TaskId { job: self.id, index: new }).is_empty();
+        let has_snapshot = !snapshot.is_empty() || !self.copied_snapshot(new).is_empty();
         let has_newer = self.original.output.iter().any(|it| it.newer_on_workers.contains(old));
         let mut found = if runs.is_empty() {
             let trees = Vec::from_iter(copied.into_iter().map(|it| (it, it.node)));
@@ -336,9 +351,21 @@ impl Resumption<'_> {
             number = choose_attempt(&entries).map_err(Obstacle::Permanent)?;
         }
         let number = number.or(runs.last().map(|it| it.attempt.number));
-        let mut found = Inheritance::default();
-        for run in runs.iter().filter(|it| Some(it.attempt.number) == number) {
-            found.trees.push((self.keeper.store(run, &self.job.user, &[]).await?, run.node));
+        let (mut found, spec) = (Inheritance::default(), &self.job.spec);
+        let nodes = Vec::from_iter(runs.iter().filter(|it| Some(it.attempt.number) == number));
+        // A conflict with new code is found only in the stored files.
+        let cannot_conflict = self.choices.prefers_upload
+            || (spec.files.is_none() && spec.remote().files == self.original.spec.remote().files);
+        let needs_only_these = nodes.len() == 1
+            && cannot_conflict
+            && spec.tasks() == 1
+            && spec.remote().inputs.is_empty()
+            && self.blobs(task, BlobKind::Checkpoint).is_empty();
+        for run in nodes {
+            let resuming = needs_only_these.then_some(self.id);
+            found
+                .trees
+                .push((self.keeper.store_for(resuming, run, &self.job.user, &[]).await?, run.node));
         }
         if found.trees.is_empty() {
             found.warning = Some(format!(
@@ -370,7 +397,7 @@ impl Resumption<'_> {
             let after = Versions::of(&keeper.open(&upload).await?).await?;
             entry.insert(Edits::between(before, after));
         }
-        let copied = self.blobs(TaskId { job: self.id, index: new }, BlobKind::Checkpoint);
+        let copied = self.copied_snapshot(new);
         let given = trees.iter().filter(|it| it.1 != BlobKey::ORIGINAL_FILES);
         let given = given.filter_map(|it| Some((it.0, keeper.stored(it.0)?)));
         let mut layers = Vec::new();
@@ -386,6 +413,13 @@ impl Resumption<'_> {
         let name =
             Resume { job: self.source.job, task: self.original.spec.array.as_ref().map(|_| old) };
         Ok(edits[&original.tree.root].check(&layers, name).await?)
+    }
+
+    /// Returns the snapshot that the task `new` got at its submission. After an early start, it can also have one of its own.
+    fn copied_snapshot(&self, new: u32) -> Vec<(BlobKey, BlobRef)> {
+        let mut all = self.blobs(TaskId { job: self.id, index: new }, BlobKind::Checkpoint);
+        all.retain(|it| it.0.attempt == 0);
+        all
     }
 
     fn blobs(&self, task: TaskId, kind: BlobKind) -> Vec<(BlobKey, BlobRef)> {

@@ -29,6 +29,7 @@ const ON_TRIAL: &str = "tried with one task at a time, because several like this
 const NOT_PREFERRED: &str = "not known to have the job's directory and Python environment";
 const LACKS_DIRECTORY: &str = "not known to have the submitter's directory and Python environment";
 const LACKS_DATA: &str = "not known to have the job's datasets";
+const LACKS_OUTPUT: &str = "waiting for the output files that the job resumes from";
 
 /// Returns the requirements of a submitted job, including the workers that it avoids.
 pub(super) fn job_class(state: &State, id: JobId, job: &Job, now: Timestamp) -> JobClass {
@@ -73,6 +74,9 @@ pub(super) fn restrictions(
             reason,
         );
     }
+    if let Some(worker) = job.early_worker() {
+        class.avoided.extend(others_than(state, worker).map(|it| (it, LACKS_OUTPUT)));
+    }
     (class.avoided, class.gpus)
 }
 
@@ -110,7 +114,20 @@ pub(super) fn trial_task(
 
 /// Whether the job has a record that can make it avoid workers.
 pub(super) fn may_avoid(job: &Job) -> bool {
-    job.refusals.is_some() || job.preferred.is_some() || job.findings.is_some()
+    job.refusals.is_some()
+        || job.preferred.is_some()
+        || job.findings.is_some()
+        || job.early_worker().is_some()
+}
+
+/// Whether a task of the job could start on `worker` now.
+pub fn has_room_on(state: &State, id: JobId, job: &Job, worker: WorkerId) -> bool {
+    let avoided = restrictions(state, id, job, state.counters.now).0.into_keys();
+    has_room(state, job, &avoided.chain(others_than(state, worker)).into_set())
+}
+
+fn others_than(state: &State, worker: WorkerId) -> impl Iterator<Item = WorkerName> {
+    state.workers.iter().filter(move |it| *it.0 != worker).map(|it| it.1.name.clone())
 }
 
 /// Makes the class avoid `workers`, unless the ready workers that remain could not run it.

@@ -47,7 +47,9 @@ mod subqueue;
 mod time_window;
 mod traversal;
 
-pub use self::avoidance::{failing_workers, has_other_gpus, may_try_elsewhere, preferred_workers};
+pub use self::avoidance::{
+    failing_workers, has_other_gpus, has_room_on, may_try_elsewhere, preferred_workers,
+};
 pub use self::explain::{explain, explain_with};
 pub use self::fair_share::standings;
 pub use self::feasibility::Destinations;

@@ -137,9 +137,11 @@ impl State {
         let (original, mut outputs): (Vec<_>, Vec<_>) = copies
             .filter(|(key, _)| key.is_output_copy())
             .partition(|(key, _)| key.node == BlobKey::ORIGINAL_FILES);
+        let mut local_output = job.output.as_ref().and_then(|it| it.local_source);
+        let local_files = local_output.and_then(|it| self.blobs.get(&BlobKey::files(it.task.job)));
         // Such a snapshot has everything that the task has kept of them.
         if job.spec.remote().resumable && !checkpoints.is_empty() {
-            outputs.clear();
+            (outputs, local_output) = (Vec::new(), None);
         }
         let left_by = job.output.as_ref().map(|it| &it.left_by);
         Ok(Downloads {
@@ -147,7 +149,8 @@ impl State {
             has_copied_checkpoints: checkpoints.iter().any(|(key, _)| key.attempt == 0),
             checkpoints: own_first(checkpoints),
             outputs: own_first(outputs),
-            original_files: original.first().map(|(_, blob)| blob.tree),
+            local_output,
+            original_files: original.first().map(|it| it.1).or(local_files).map(|it| it.tree),
             has_earlier_output: left_by.is_some_and(|it| it.contains(attempt.task.index)),
         })
     }

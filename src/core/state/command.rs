@@ -352,6 +352,7 @@ impl Command {
             {
                 crate::level::DRIVERS_LEVEL
             }
+            Command::ChangeBlobs(BlobChange::StartEarly { .. }) => crate::level::EARLY_START_LEVEL,
             Command::SubmitJob(submission) | Command::SubmitJobWithFiles { submission, .. }
                 if !submission.spec.remote().results_patterns.is_empty() =>
             {

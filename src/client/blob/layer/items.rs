@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    fs::File,
     ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
@@ -35,8 +36,19 @@ pub struct Item {
 pub enum Content {
     Directory,
     File(Extent),
+    /// A file that the caller must copy itself, because a layer neither downloads nor stores it.
+    Local(LocalFile),
     Symlink(PathBuf),
     Deleted,
+}
+
+#[derive(Clone, derive_more::Debug)]
+pub struct LocalFile {
+    pub size: u64,
+    pub executable: bool,
+    /// Fails if the file has changed. Blocks.
+    #[debug(skip)]
+    pub open: Arc<dyn Fn() -> Result<File> + Send + Sync>,
 }
 
 /// The contents of a file, as a part of a stored tree.
@@ -54,9 +66,13 @@ impl Layer {
     /// # Errors
     /// The tree cannot be read.
     pub async fn read(store: &Store, root: BlobHash) -> Result<Layer> {
-        let (tree, Description { links, deleted, about }) =
-            Tree::open(store, root).await?.describe().await?;
-        let mut items = Layer::listed(tree).await?.items;
+        let (tree, description) = Tree::open(store, root).await?.describe().await?;
+        Ok(Layer::listed(tree).await?.described(description))
+    }
+
+    /// Adds what a listing cannot hold.
+    pub fn described(self, Description { links, deleted, about }: Description) -> Layer {
+        let mut items = self.items;
         for (path, target, attributes) in links {
             items
                 .insert(path.into(), Item { content: Content::Symlink(target.into()), attributes });
@@ -66,7 +82,7 @@ impl Layer {
                 .entry(path.into())
                 .or_insert(Item { content: Content::Deleted, attributes: None });
         }
-        Ok(Layer { items, about })
+        Layer { items, about }
     }
 
     /// Reads only the listing of `tree`, which has neither deletions nor links that lead outside.
@@ -120,11 +136,13 @@ impl Layer {
 
     /// Returns the disk space that the files need.
     pub fn size(&self) -> u64 {
-        let size = |it: &Item| match &it.content {
-            Content::File(extent) => {
-                extent.size().saturating_sub(it.attributes.map_or(0, |it| it.holes))
-            }
-            _ => 0,
+        let size = |it: &Item| {
+            let size = match &it.content {
+                Content::File(extent) => extent.size(),
+                Content::Local(file) => file.size,
+                _ => 0,
+            };
+            size.saturating_sub(it.attributes.map_or(0, |it| it.holes))
         };
         self.items.values().map(size).sum()
     }
@@ -187,6 +205,7 @@ impl Layer {
             let Some(entry) = item.entry(path) else { continue };
             let extent = match &item.content {
                 Content::File(it) if it.size() > 0 => Some(it),
+                Content::Local(_) => continue,
                 _ => None,
             };
             let root = extent.map_or(BlobHash([0; 32]), |it| it.tree.summary().root);
@@ -214,6 +233,7 @@ impl Item {
         let kind = match &self.content {
             Content::Directory => Kind::Directory,
             Content::File(it) => Kind::File { size: it.size(), executable: it.executable },
+            Content::Local(it) => Kind::File { size: it.size, executable: it.executable },
             Content::Symlink(target) => Kind::Symlink { target: target.clone() },
             Content::Deleted => return None,
         };

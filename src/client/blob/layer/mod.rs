@@ -6,4 +6,4 @@ mod items;
 pub(super) mod trailer;
 pub(super) mod v1;
 
-pub use self::items::{Content, Extent, Item, Layer};
+pub use self::items::{Content, Extent, Item, Layer, LocalFile};

@@ -32,7 +32,7 @@ enumeration!(BlobKind { Files, Artifacts, Checkpoint, Log, Output });
 message!(BlobKey <=> BlobKey in "key." { job, kind, task, attempt, node });
 message!(BlobRef <=> BlobRef in "blob." { owner, tree, sequence, complete, array, worker, at: at_ms });
 message!(Downloads <=> Downloads {
-    inputs, checkpoints, outputs, original_files, has_copied_checkpoints, has_earlier_output,
+    inputs, checkpoints, outputs, original_files, has_copied_checkpoints, has_earlier_output, local_output,
 });
 message!(InputTree <=> InputTree in "input." { job, tree, path, directory });
 message!(BlobCommit <=> blob_change::Commit in "commit." {
@@ -68,6 +68,7 @@ oneof!(BlobChange <=> blob_change::Kind {
     Provide { job, copies, warning, output_inputs },
     NoRoom { attempt, cause },
     Refuse { job, reason },
+    StartEarly { job, attempt, worker },
 });
 
 message!(SecretId <=> secret_change::Id { user, name });

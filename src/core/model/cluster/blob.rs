@@ -174,6 +174,13 @@ pub enum BlobChange {
         attempt: AttemptId,
         cause: String,
     },
+    /// Lets a job start before the output files that it awaits are stored, but only on the `worker` where `attempt` has left them.
+    /// The next [`Await`](Self::Await) ends that.
+    StartEarly {
+        job: JobId,
+        attempt: AttemptId,
+        worker: WorkerId,
+    },
 }
 
 /// A request to record the output files or artifacts of an attempt that has ended. The leader has verified the data and its owner.
@@ -207,6 +214,8 @@ pub struct Downloads {
     pub checkpoints: Vec<TreeRef>,
     /// The output files of the job that the task resumes, in the same order.
     pub outputs: Vec<TreeRef>,
+    /// While those are not stored, the attempt that has left them on this worker.
+    pub local_output: Option<AttemptId>,
     /// The upload with which that job wrote them, if it is stored.
     pub original_files: Option<TreeRef>,
     /// Whether `checkpoints` come from that job too.

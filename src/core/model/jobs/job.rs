@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::{
     AttemptId, Blockers, Collect as _, DatasetSource, DependencyKind, Ending, Findings, GpuUuid,
     IndexSet, JobId, JobSpec, Layout, Millis, Notified, NotifyEvent, OutputState, PackageList,
-    Refusals, Sleep, Timestamp, UserName, WorkerName, is_default,
+    Refusals, Sleep, Timestamp, UserName, WorkerId, WorkerName, is_default,
 };
 
 /// A job's record in the replicated state. Unstarted and finished tasks are stored here as index ranges, so a large array stays
@@ -239,7 +239,12 @@ impl Job {
         let mut blockers = self.blockers.iter().flat_map(|it| it.values());
         !self.waits_for.is_empty()
             || blockers.any(|blocker| blocker.tasks.is_empty())
-            || self.awaited_output().is_some()
+            || (self.awaited_output().is_some() && self.early_worker().is_none())
+    }
+
+    /// Returns [`OutputState::early_worker`].
+    pub fn early_worker(&self) -> Option<WorkerId> {
+        self.output.as_ref()?.early_worker
     }
 
     /// Returns [`OutputState::awaited`].

@@ -5,7 +5,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    AttemptId, BlobKey, BlobRef, Capabilities, IndexSet, JobId, Millis, TreeRef, is_default,
+    AttemptId, BlobKey, BlobRef, Capabilities, IndexSet, JobId, Millis, TreeRef, WorkerId,
+    is_default,
 };
 
 /// A job's settings for the data and connections that controllers relay: file transfers, secrets, ports and its HTTP service.
@@ -95,6 +96,12 @@ pub struct OutputState {
     /// A task whose newest snapshot did not fit, and the warning about that.
     #[serde(skip_serializing_if = "is_default")]
     pub unstored: Option<(u32, String)>,
+    /// The attempt that has the awaited files, if the job was allowed to [start early](crate::model::BlobChange::StartEarly).
+    #[serde(skip_serializing_if = "is_default")]
+    pub local_source: Option<AttemptId>,
+    /// The worker of that attempt, for as long as the job may start there.
+    #[serde(skip_serializing_if = "is_default")]
+    pub early_worker: Option<WorkerId>,
 }
 
 /// The job whose checkpoints a new job starts with. They are copied, so the two jobs are independent afterwards.

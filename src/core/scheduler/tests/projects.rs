@@ -1,4 +1,4 @@
-//! Tests of CUDA versions, package managers and the preference for workers that have a job's datasets.
+//! Tests of CUDA versions, package managers and the choice of workers that have a job's data.
 
 use expect_test::expect;
 
@@ -73,6 +73,30 @@ fn a_job_waits_for_the_worker_with_its_data_until_the_wait_ends() {
               the job waits up to 1m for the workers that had its datasets when it was submitted; to allow all workers, run `drigs release 2`
             end-data-wait 2: nothing
             2.0 -> a
+        "#]],
+    );
+}
+
+#[test]
+fn an_early_start_is_only_on_the_worker_with_the_files() {
+    check(
+        "worker a cpus 1 capable
+         worker b cpus 1 capable
+         job old user ann files code 1M
+         place 1.0 on b
+         end 1.0.1 ok
+         job first user ann resume 1 output
+         job second user ann resume 1 output
+         blob early 2 1.0.1 b
+         blob early 3 1.0.1 b
+         follow
+         blob attach 1.0.1 ann all 3M
+         blob provide 3 from 1.0.1
+         follow",
+        expect![[r#"
+            2.0 -> b
+            1 wait: PRIORITY
+            3.0 -> a
         "#]],
     );
 }

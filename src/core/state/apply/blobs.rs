@@ -29,6 +29,9 @@ impl State {
             BlobChange::Provide { job, copies, warning, output_inputs } => {
                 return self.provide_output(job, &copies, warning, output_inputs);
             }
+            BlobChange::StartEarly { job, attempt, worker } => {
+                return self.allow_early_start(job, attempt, worker);
+            }
             BlobChange::NoRoom { attempt, cause } => self.record_unstored(attempt, &cause),
             BlobChange::Refuse { job, reason } => return self.refuse_output(job, reason),
             BlobChange::Delete { job, kind } => {

@@ -407,6 +407,9 @@ impl State {
         // Attempt numbers are never reused, even for tasks whose rows were evicted from memory.
         job.attempt_base = job.highest_attempt;
         job.finished_at = None;
+        if job.early_worker().is_some() {
+            job.change_output(|it| it.early_worker = None);
+        }
         // Attempts that still run repeat their warnings.
         if job.completed.is_empty() {
             job.warning = None;

@@ -6,7 +6,7 @@ use super::blobs::MAX_UPLOADS;
 use crate::level::{OUTPUT_FILES_LEVEL, SNAPSHOTS_LEVEL};
 use crate::model::{
     Attempt, AttemptId, BlobCopy, BlobKey, BlobKind, BlobRef, EndReason, Ending, Job, JobId,
-    LateUpload, OutputState, TaskId,
+    LateUpload, OutputState, TaskId, WorkerId,
 };
 use crate::state::{Conflict, Event, Outcome, Rejection, State};
 
@@ -73,10 +73,23 @@ impl State {
         reason: String,
     ) -> Result<(), Rejection> {
         if let Some(mut job) = self.awaiting_job(id)? {
-            job.change_output(|it| it.awaited = Some(reason));
+            job.change_output(|it| (it.awaited, it.early_worker) = (Some(reason), None));
             self.put_job(id, job);
         }
         Ok(())
+    }
+
+    pub(super) fn allow_early_start(
+        &mut self,
+        id: JobId,
+        attempt: AttemptId,
+        worker: WorkerId,
+    ) -> Outcome {
+        let Some(mut job) = self.awaiting_job(id)? else { return Ok(Vec::new()) };
+        job.change_output(|it| (it.local_source, it.early_worker) = (Some(attempt), Some(worker)));
+        let events = Vec::from_iter((!job.is_blocked()).then_some(Event::JobUnblocked(id)));
+        self.put_job(id, job);
+        Ok(events)
     }
 
     pub(super) fn provide_output(
@@ -105,7 +118,8 @@ impl State {
             }
         }
         job.change_output(|it| {
-            (it.awaited, it.awaits_end, it.output_inputs) = (None, false, output_inputs)
+            (it.awaited, it.awaits_end, it.output_inputs) = (None, false, output_inputs);
+            (it.local_source, it.early_worker) = (None, None);
         });
         job.warning = job.warning.or(warning.map(Arc::new));
         let events = Vec::from_iter((!job.is_blocked()).then_some(Event::JobUnblocked(id)));

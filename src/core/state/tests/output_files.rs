@@ -66,3 +66,29 @@ fn a_later_attempt_learns_only_of_files_that_were_left() {
         assert_eq!(downloads(&world, "2.0.2").has_earlier_output, expected);
     }
 }
+
+#[test]
+fn a_job_that_starts_early_reads_the_originals_directory_until_its_files_are_stored() {
+    let resumed = "job new user ann resume 1 output";
+    let mut old = cluster(36);
+    accept(&mut old, resumed);
+    reject(&mut old, "blob early 2 1.0.1 a", "level");
+
+    let mut world = cluster(37);
+    let is_blocked = |world: &World| world.state.jobs.get(&JobId(2)).unwrap().is_blocked();
+    accept(&mut world, &format!("{resumed}; blob early 2 1.0.1 a"));
+    assert!(!is_blocked(&world));
+    accept(&mut world, "place 2.0 on a; blob await 2 storing");
+    assert!(is_blocked(&world) && waiting(&world) == [2]);
+    let early = downloads(&world, "2.0.1");
+    assert_eq!(early.local_output, "1.0.1".parse().ok());
+    assert_eq!(early.original_files.map(|it| it.size), Some(Bytes::from_mib(1)));
+    reject(&mut world, "blob delete 1 all", "job 2");
+
+    accept(&mut world, "blob attach 1.0.1 ann all 3M; blob provide 2 from 1.0.1");
+    let stored = downloads(&world, "2.0.1");
+    assert_eq!((stored.local_output, stored.outputs.len()), (None, 1));
+
+    accept(&mut world, &format!("{resumed}; blob early 3 1.0.1 a; cancel 3; requeue 3"));
+    assert!(world.state.jobs.get(&JobId(3)).unwrap().is_blocked());
+}

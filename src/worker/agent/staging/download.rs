@@ -23,7 +23,7 @@ use super::{
         continuation::Continuation,
         inputs,
         lenders::{Lenders, Project},
-        local_outputs::StoredOutputs,
+        local_outputs::{Reader, StoredOutputs},
         snapshot, source, upload,
     },
     snapshots::location::{Setup, TaskDir},
@@ -169,6 +169,8 @@ impl Download {
         if spec.has_files() && !attempt.is_preparation() {
             plan.cluster = Some(self.client.cluster_id().await.map_err(blob::Error::from)?);
         }
+        // The upload of its output files keeps that attempt from lending.
+        stored.local_output.iter().for_each(|it| self.lenders.withdraw(it.task));
         let mut checkpoint_notices = Vec::new();
         let earlier = Box::pin(source::find_earlier(
             (&self.dir, &self.lenders),
@@ -191,10 +193,14 @@ impl Download {
             source::describe(earlier.as_ref(), layers.first().filter(|_| remote.resumable));
         if directories.is_private && (remote.resumable || remote.resume_output.is_some()) {
             if earlier.is_none() {
-                continuation =
-                    Box::pin(Continuation::read(&store, &self.assignment, (&stored, &layers)))
-                        .await
-                        .context("cannot resume")?;
+                let read = async {
+                    let (data, account) = (self.dir.clone(), account.cloned());
+                    let owner = self.assignment.user.as_ref().map(ToString::to_string);
+                    let outputs =
+                        self.outputs.read(&stored, &store, Reader { data, owner, account }).await?;
+                    Continuation::read(&store, &self.assignment, (&stored, &layers, outputs)).await
+                };
+                continuation = Box::pin(read).await.context("cannot resume")?;
             }
             checkpoint_notices.extend(continuation.path_notice(&plan));
         }
@@ -254,7 +260,7 @@ impl Download {
         let shares_upload = earlier.is_none() && !attempt.is_preparation() && spec.files.is_none();
         if earlier.as_ref().is_none_or(|it| it.needs_upload) {
             let cache = (owner.map(|it| (&self.cache, it)), &*self.turn);
-            let lenders = shares_upload.then_some((&self.lenders, &project));
+            let lenders = shares_upload.then_some((&self.lenders, (*attempt, &project)));
             upload =
                 Box::pin(upload::fetch(spec, &draft, &store, cache, lenders, &continuation, &plan))
                     .await?;
@@ -284,11 +290,7 @@ impl Download {
             if replays && plan.nodes <= 1 {
                 draft.originals.get_or_init(data::own_names::partial);
             }
-            let mut files = draft.target_at(draft.target().files());
-            if let [only] = &stored.outputs[..] {
-                let (outputs, data, root) = (self.outputs.clone(), self.dir.clone(), only.root);
-                files.local = spawn_blocking(move || outputs.find(&data, root)).await?;
-            }
+            let files = draft.target_at(draft.target().files());
             let shares = Box::pin(continuation.restore(&files, &plan))
                 .await
                 .context("cannot restore the output files of the earlier attempt")?;

@@ -131,7 +131,6 @@ impl Draft {
             enter: Arc::new(move || own.enter(&path)),
             is_own,
             shortfall: self.shortfall.clone(),
-            local: None,
         }
     }
 

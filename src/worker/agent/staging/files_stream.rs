@@ -24,7 +24,7 @@ pub struct Location {
     pub(super) dir: AttemptDir,
     /// The job's user.
     pub(super) owner: String,
-    account: Option<Account>,
+    pub(super) account: Option<Account>,
     place: Place,
     /// Set for a node of a gang that stores results.
     gang: Option<Box<LiveCopy>>,

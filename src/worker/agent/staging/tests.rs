@@ -50,7 +50,6 @@ async fn upload(store: &Store, capture: Capture, look: Look, about: About) -> Bl
 fn target(dir: &Path) -> Target {
     let dir = dir.to_owned();
     Target {
-        local: None,
         originals: None,
         enter: Arc::new(move || blob::open_dir(&dir)),
         is_own: true,

@@ -265,6 +265,10 @@ fn remote_samples(
                 cause: "quota".into(),
             }),
         ),
+        ("change_blobs_start_early", {
+            let BlobCommit { attempt, worker, .. } = commit;
+            Command::ChangeBlobs(BlobChange::StartEarly { job, attempt, worker })
+        }),
         ("change_blobs_attach", {
             let BlobCommit { attempt, tree, complete, gc_epoch, .. } = commit;
             let (key, owner) =

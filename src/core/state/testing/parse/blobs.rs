@@ -6,7 +6,7 @@ use crate::state::State;
 
 /// Parses `gc EPOCH`, `expire JOB`, `delete JOB KIND|all`, or `[part|gang] KIND ATTEMPT NAME SIZE [and NAME SIZE]... [on WORKER]
 /// [epoch N] [seq N] [gc EPOCH] [final]`. For output files: `attach ATTEMPT OWNER NAME SIZE [partial]`, `await|refuse JOB WORD`,
-/// `no-room ATTEMPT WORD` or `provide JOB [from [snapshot] ATTEMPT] [output-of JOB]`.
+/// `no-room ATTEMPT WORD`, `early JOB ATTEMPT WORKER` or `provide JOB [from [snapshot] ATTEMPT] [output-of JOB]`.
 pub(super) fn blob_change(words: &mut Words, state: &State) -> BlobChange {
     let (is_part, is_gang) = (words.take("part"), words.take("gang"));
     let kind = match words.next() {
@@ -26,6 +26,10 @@ pub(super) fn blob_change(words: &mut Words, state: &State) -> BlobChange {
             });
         }
         "await" => return BlobChange::Await { job: words.parse(), reason: words.parse() },
+        "early" => {
+            let (job, attempt) = (words.parse(), words.parse());
+            return BlobChange::StartEarly { job, attempt, worker: words.worker(state) };
+        }
         "refuse" => return BlobChange::Refuse { job: words.parse(), reason: words.parse() },
         "no-room" => return BlobChange::NoRoom { attempt: words.parse(), cause: words.parse() },
         "provide" => {

@@ -1,7 +1,7 @@
 //! Describes and uploads an attempt's [output files](crate::data::attempt_dir::output_files).
 
 pub mod origin;
-mod send;
+pub(super) mod send;
 mod service;
 pub mod shares;
 

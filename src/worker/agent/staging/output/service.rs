@@ -27,7 +27,7 @@ use crate::data::attempt_dir::{
 };
 use crate::data::checkpoint_dir::listing::Version;
 use crate::data::handover::Status;
-use crate::system::clock::file_clock;
+use crate::system::{clock::file_clock, space::Space};
 use drigs_client::api::{
     ApiError, ErrorKind,
     output_files::{Description, MAX_LISTED_FILES, OutputFile, Uploaded, WorkerRequest},
@@ -174,6 +174,8 @@ impl OutputService {
                 });
             }
         }
+        // The rest is for the job's upload, datasets and environment.
+        found.can_copy = found.size.0 < Space::spare_bytes(self.dir.root()) / 4;
         found.has_changes = !listed.is_ok_and(|it| it.values().all(Version::is_dir));
         found.is_expendable = output_files::is_expendable(dir) || found.file_count == 0;
         found.age = Millis(self.dir.archive().age_of(attempt).as_millis() as u64);

@@ -37,21 +37,18 @@ pub struct Continuation {
 }
 
 impl Continuation {
-    /// Reads the output files, and compares the uploads.
+    /// Compares the uploads, and the new one with the `outputs`.
     ///
     /// # Errors
     /// The new upload conflicts with what the resumed job has left.
     pub async fn read(
         store: &Arc<dyn ChunkStore>,
         assignment: &Assignment,
-        (stored, snapshot): (&Downloads, &[Layer]),
+        (stored, snapshot, outputs): (&Downloads, &[Layer], Vec<Layer>),
     ) -> blob::Result<Continuation> {
         let (spec, remote) = (&assignment.spec, assignment.spec.remote());
-        let (has_copied_snapshot, has_snapshot, mut outputs) =
-            (stored.has_copied_checkpoints, !snapshot.is_empty(), Vec::new());
-        for output in &stored.outputs {
-            outputs.push(Layer::read(store, output.root).await?);
-        }
+        let (has_copied_snapshot, has_snapshot) =
+            (stored.has_copied_checkpoints, !snapshot.is_empty());
         let origin = snapshot
             .iter()
             .filter(|_| remote.resumable)

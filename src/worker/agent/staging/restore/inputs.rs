@@ -86,7 +86,7 @@ async fn remove_existing(layer: &mut Layer, target: &Target) -> blob::Result<()>
                 Content::Symlink(target) => {
                     (dir.read_link_contents(&path).is_ok_and(|it| it == *target), None)
                 }
-                Content::File(_) => (
+                Content::File(_) | Content::Local(_) => (
                     false,
                     dir.symlink_metadata(&path).ok().filter(|it| it.is_file()).and_then(|_| hash()),
                 ),

@@ -9,12 +9,12 @@ use tempfile::TempPath;
 
 use crate::agent::staging::{cache::Cache, capture::copies::LARGE, user::io_error};
 use crate::data::checkpoint_dir::listing::open;
-use drigs_client::blob::{self, Content, Dir, Entry, Extractor, Layer};
+use drigs_client::blob::{self, Content, Dir, Entry, Extractor, Layer, Sink as _};
 use drigs_client::spawn_blocking;
 use drigs_core::model::Sort as _;
 
 /// Maximum number of shared files of one layer. Each needs an open descriptor during the download.
-pub const MAX_FILES: usize = 128;
+const MAX_FILES: usize = 128;
 
 /// The cache's files for one download. They are opened in advance, because the download runs with the rights of the job's user, and so
 /// that eviction does not affect it.
@@ -72,19 +72,6 @@ impl LargeFiles {
         Ok(found)
     }
 
-    pub fn add_cached(&self, extractor: &mut Extractor) -> blob::Result<()> {
-        self.cached.iter().try_for_each(|(entry, cached)| {
-            extractor.add_with(entry, |mut new| {
-                let copied = io::copy(&mut &*cached, &mut new);
-                copied
-                    .and_then(|it| {
-                        (it == entry.size()).then_some(()).ok_or(rustix::io::Errno::IO.into())
-                    })
-                    .map_err(io_error("write", &entry.path))
-            })
-        })
-    }
-
     /// Copies the new files from `dir` into the cache.
     pub fn fill(&self, dir: &Dir) {
         for (entry, draft) in &self.new {
@@ -93,4 +80,16 @@ impl LargeFiles {
             }
         }
     }
+}
+
+/// Adds `entry` with the contents of `file`, as a reflink if possible.
+pub fn copy(entry: &Entry, mut file: &File, extractor: &mut Extractor) -> blob::Result<()> {
+    // A plain copy would fill the holes.
+    if entry.attributes.is_some_and(|it| it.holes > 0) {
+        return extractor.add(entry, &mut file);
+    }
+    extractor.add_with(entry, |mut new| {
+        let check = |size| (size == entry.size()).then_some(()).ok_or(rustix::io::Errno::IO.into());
+        io::copy(&mut file, &mut new).and_then(check).map_err(io_error("write", &entry.path))
+    })
 }

@@ -26,8 +26,10 @@ use drigs_core::model::{Assignment, AttemptId, BlobHash, TaskId, TreeRef, UserNa
 const MIN_BYTES: u64 = 16 << 20;
 const BYTES_PER_FILE: u64 = 32 << 10;
 const MAX_OFFERS: usize = 256;
-/// A download waits for a lender that has just ended, for as long as a copy at 1 GB/s would take, and at most this long.
-const MAX_WAIT: Duration = Duration::from_secs(1);
+/// A download waits for a lender for as long as a copy at 1 GB/s would take, and at most this long.
+const MAX_WAIT: Duration = Duration::from_secs(2);
+/// An attempt that still has its files after this part of that time is no short one, and is not waited for.
+const SHORT_DIVISOR: u32 = 4;
 /// While two uploads are compared, nothing can read or delete the lender's files.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -51,7 +53,9 @@ pub struct Project {
 #[derive(Clone)]
 struct Offer {
     attempt: AttemptId,
-    token: u128,
+    /// `None` while the attempt is borrowing the files.
+    token: Option<u128>,
+    since: Instant,
     project: Project,
     upload: BlobHash,
     /// The times that its files have, if those are exactly the submitter's.
@@ -95,9 +99,11 @@ impl Lenders {
             && let Ok(token) = Loan::offer(draft, upload)
         {
             let mut offers = self.offers.lock();
+            offers.retain(|it| it.attempt != attempt || it.token.is_some());
             let excess = offers.len().saturating_sub(MAX_OFFERS - 1);
             offers.drain(..excess);
-            offers.push(Offer { attempt, token, project, upload, times });
+            let (token, since) = (Some(token), Instant::now());
+            offers.push(Offer { attempt, token, since, project, upload, times });
         }
     }
 
@@ -109,11 +115,11 @@ impl Lenders {
     /// Moves as much of `upload` as one lender has into the empty working directory of `draft`.
     pub async fn borrow(
         self: &Arc<Self>,
-        project: &Project,
+        borrower: (AttemptId, &Project),
         (upload, store): (&Tree, &Arc<dyn ChunkStore>),
         draft: &Arc<Draft>,
     ) -> blob::Result<Borrowed> {
-        let Some((offer, dir, loan)) = self.wait(project, upload).await else {
+        let Some((offer, dir, loan)) = self.wait(borrower, upload).await else {
             return Ok(Borrowed::default());
         };
         let mut common = None;
@@ -152,11 +158,16 @@ impl Lenders {
         Ok(borrowed)
     }
 
-    async fn wait(self: &Arc<Self>, project: &Project, upload: &Tree) -> Option<Taken> {
-        let deadline = Instant::now() + MAX_WAIT.min(Duration::from_nanos(cost(upload)));
+    async fn wait(
+        self: &Arc<Self>,
+        (attempt, project): (AttemptId, &Project),
+        upload: &Tree,
+    ) -> Option<Taken> {
+        let patience = MAX_WAIT.min(Duration::from_nanos(cost(upload)));
+        let (deadline, short) = (Instant::now() + patience, patience / SHORT_DIVISOR);
         while cost(upload) >= MIN_BYTES {
             let (own, project, root) = (self.clone(), project.clone(), upload.summary().root);
-            match spawn_blocking(move || own.take(&project, root)).await.ok()? {
+            match spawn_blocking(move || own.take((attempt, &project), root, short)).await.ok()? {
                 Err(it) if it.kind() == io::ErrorKind::WouldBlock && Instant::now() < deadline => {
                     sleep(POLL_INTERVAL).await
                 }
@@ -166,30 +177,45 @@ impl Lenders {
         None
     }
 
-    /// Takes the newest offer of `upload`, or else of the project. Fails with `WouldBlock` if there may soon be one.
-    fn take(&self, project: &Project, upload: BlobHash) -> io::Result<Taken> {
+    /// Takes the newest offer of `upload`, or else of the project. Fails with `WouldBlock` if there may soon be one: an attempt has
+    /// just ended, or got its files less than `short` ago.
+    fn take(
+        &self,
+        (attempt, project): (AttemptId, &Project),
+        upload: BlobHash,
+        short: Duration,
+    ) -> io::Result<Taken> {
         let mut offers = self.offers.lock().clone();
-        offers.retain(|it| it.project == *project);
+        offers.retain(|it| it.project == *project && it.attempt != attempt);
         offers.sort_by_key(|it| it.upload == upload);
         let mut error = io::ErrorKind::NotFound;
         for offer in offers.into_iter().rev() {
-            let Some(dir) = self.data.find(offer.attempt) else { continue };
+            if offer.since.elapsed() < short {
+                error = io::ErrorKind::WouldBlock;
+            }
+            let Some((token, dir)) = offer.token.zip(self.data.find(offer.attempt)) else {
+                continue;
+            };
             let taken = match dir.exit() {
                 // The directory has just moved.
                 None if !dir.path().exists() => Err(io::ErrorKind::WouldBlock.into()),
                 Some(_) if dir.path().starts_with(self.data.attempts()) => {
                     Err(io::ErrorKind::WouldBlock.into())
                 }
-                Some(exit) if exit.tree == Processes::Empty => Loan::take(dir.path(), offer.token),
+                Some(exit) if exit.tree == Processes::Empty => Loan::take(dir.path(), token),
                 Some(_) | None => continue,
             };
             match taken {
                 Ok(loan) => {
-                    let is_own = |it: &mut Offer| it.token == offer.token;
-                    let is_open = self.offers.lock().extract_if(.., is_own).count() > 0;
+                    let is_own = |it: &&mut Offer| it.token == offer.token;
+                    let pass_on = |it: &mut Offer| {
+                        (it.attempt, it.token, it.since) = (attempt, None, Instant::now())
+                    };
+                    let is_open = self.offers.lock().iter_mut().find(is_own).map(pass_on).is_some();
                     if is_open && !is_mounted(offer.attempt) {
                         return Ok((offer, dir, loan));
                     }
+                    error = io::ErrorKind::WouldBlock;
                 }
                 Err(it) if it.kind() == io::ErrorKind::WouldBlock => error = it.kind(),
                 Err(_) => {}

@@ -72,8 +72,7 @@ async fn reclaim(
         top.try_clone().map_err(user::io_error("open", "."))
     };
     let (enter, shortfall) = (Arc::new(enter), Arc::default());
-    restore(layer, &Target { enter, is_own: false, shortfall, originals: None, local: None }, None)
-        .await?;
+    restore(layer, &Target { enter, is_own: false, shortfall, originals: None }, None).await?;
     blob::on_thread(move || {
         loan.settle(&dir).map_err(user::io_error("write", dir.path()))?;
         data.archive().measure(dir.path());

@@ -13,7 +13,7 @@ use crate::data::attempt_dir::given;
 use drigs_client::api::blob::ChunkStore;
 use drigs_client::blob::{self, Content, Dir, Extractor, FileTimes, Layer, Limits, Tree};
 use drigs_client::spawn_blocking;
-use drigs_core::model::{Bytes, JobSpec};
+use drigs_core::model::{AttemptId, Bytes, JobSpec};
 
 /// Maximum unpacked size of a job's `--files`, when they are embedded in the job spec as a compressed archive.
 const MAX_INLINE_SIZE: Bytes = Bytes::from_gib(16);
@@ -25,7 +25,7 @@ pub async fn fetch(
     draft: &Arc<Draft>,
     store: &Arc<dyn ChunkStore>,
     (cache, turn): (Option<(&Arc<Cache>, &str)>, &Mutex<()>),
-    lenders: Option<(&Arc<Lenders>, &Project)>,
+    lenders: Option<(&Arc<Lenders>, (AttemptId, &Project))>,
     continuation: &Arc<Continuation>,
     plan: &Plan,
 ) -> anyhow::Result<Option<Tree>> {
@@ -39,8 +39,8 @@ pub async fn fetch(
         let target = draft.target_at(draft.target().files());
         let fetch = async {
             let tree = Tree::open(store, files.root).await?;
-            if let Some((lenders, project)) = lenders {
-                borrowed = lenders.borrow(project, (&tree, store), draft).await?;
+            if let Some((lenders, borrower)) = lenders {
+                borrowed = lenders.borrow(borrower, (&tree, store), draft).await?;
             }
             if !borrowed.is_all {
                 let mut layer = Layer::listed(tree.clone()).await?;

@@ -2,7 +2,7 @@
 
 use std::{io::ErrorKind, path::PathBuf, sync::Arc};
 
-use super::{large_files::LargeFiles, local_outputs::LocalOutput};
+use super::large_files::{LargeFiles, copy};
 use crate::agent::staging::{cache::Cache, space::Shortfall, user::io_error};
 use drigs_client::blob::{self, Content, Dir, Extractor, Layer, Limits};
 use drigs_core::model::Bytes;
@@ -17,8 +17,6 @@ pub struct Target {
     pub shortfall: Arc<Shortfall>,
     /// The subdirectory that gets what is replaced or deleted.
     pub originals: Option<PathBuf>,
-    /// The directory on this worker from which the layer was made. Its unchanged large files are copied, not downloaded.
-    pub local: Option<Arc<LocalOutput>>,
 }
 
 /// Applies the deletions of `layer`, and writes the rest. With the `cache` of the job's owner, large files share their blocks with that.
@@ -55,11 +53,11 @@ async fn write(
         kept.map(|(path, it)| (path.clone(), matches!(it.content, Content::Directory))),
     );
     // The drafts can be renamed or removed only with the worker's rights, so the thread does not own them.
-    let (mut large, drafts) = LargeFiles::take(cache, &mut layer).await?;
-    if let Some(local) = target.local.clone() {
-        (large.cached, layer) =
-            blob::on_thread(move || Ok((local.take(&mut layer), layer))).await?;
-    }
+    let (large, drafts) = LargeFiles::take(cache, &mut layer).await?;
+    let local = Vec::from_iter(layer.items.iter().filter_map(|(path, it)| match &it.content {
+        Content::Local(file) => Some((it.entry(path)?, file.open.clone())),
+        _ => None,
+    }));
     let write = move |download: blob::Download| {
         let dir = (target.enter)()?;
         for (path, stays_dir) in kept {
@@ -94,7 +92,12 @@ async fn write(
             extractor = extractor.replacing();
         }
         download.copy_to(&mut extractor)?;
-        large.add_cached(&mut extractor)?;
+        large.cached.iter().try_for_each(|(entry, file)| copy(entry, file, &mut extractor))?;
+        for (entry, open) in &local {
+            copy(entry, &open()?, &mut extractor)?;
+            // A retry of the earlier job can take over its directory, and write to the file.
+            open()?;
+        }
         extractor.finish().map(|()| large.fill(&dir))
     };
     let result = layer.download(write).await;
