@@ -94,8 +94,16 @@ fn an_early_start_is_only_on_the_worker_with_the_files() {
          blob provide 3 from 1.0.1
          follow",
         expect![[r#"
+            1.0.1 placed
+            1.0.1 ended: SUCCESS
+            task 1.0 finished: SUCCESS
+            job 1 finished: COMPLETED
+            job 2 unblocked
+            job 3 unblocked
             2.0 -> b
             1 wait: PRIORITY
+            blob attach 1.0.1 ann all 3M: nothing
+            job 3 unblocked
             3.0 -> a
         "#]],
     );

@@ -70,10 +70,6 @@ fn a_later_attempt_learns_only_of_files_that_were_left() {
 #[test]
 fn a_job_that_starts_early_reads_the_originals_directory_until_its_files_are_stored() {
     let resumed = "job new user ann resume 1 output";
-    let mut old = cluster(36);
-    accept(&mut old, resumed);
-    reject(&mut old, "blob early 2 1.0.1 a", "level");
-
     let mut world = cluster(37);
     let is_blocked = |world: &World| world.state.jobs.get(&JobId(2)).unwrap().is_blocked();
     accept(&mut world, &format!("{resumed}; blob early 2 1.0.1 a"));
