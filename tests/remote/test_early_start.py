@@ -45,9 +45,11 @@ SHOW = ["--", "/usr/bin/python3", "main.py"]
 
 
 class EarlyStart(ProjectTest):
-    def original(self, seed=0):
+    def original(self):
         """Runs a job on a new worker, whose link then needs more than two minutes for the output files. Returns what the job left."""
-        self.pool = f"pool={len(self.cluster.workers)}"
+        # With an earlier seed, the store would already have the chunks.
+        seed = len(self.cluster.workers)
+        self.pool = f"pool={seed}"
         self.worker = self.add_to_pool()
         self.write({"main.py": PROGRAM, "uploaded": ""})
         self.job = self.cluster.submit("--files", ".", "-l", self.pool, *SHOW, seed)
@@ -70,9 +72,9 @@ class EarlyStart(ProjectTest):
         return any(it["is_stored"] for it in self.cluster.json("artifacts", "--output-files", self.job))
 
     def test_generated_directories(self):
-        for seed in range(2):
-            with self.subTest(seed):
-                left = self.original(seed)
+        for number in range(2):
+            with self.subTest(number):
+                left = self.original()
                 self.assertEqual(self.found(self.resume(*sh("/usr/bin/python3 main.py; printf x 1<>model; rm -rf runs"))), left)
                 self.assertEqual(self.found(self.resume(*SHOW)), left)
                 self.assertFalse(self.is_stored())
