@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from job_queue import Job, JobError, Kind
-from plan import SLOW, Plan, matches
+from plan import Plan, matches
 
 SUITES = ["machines", "remote", "slurm"]
 # What a module needs besides .ci/tools, by its name in .ci/install. Its programs are on the module's PATH.
@@ -89,10 +89,6 @@ class ExtendedPlan(Plan):
         tests = [self._rust(rust_command), selection]
         for job in tests:
             job.env = {**job.env, "DRIGS_TEST_EXTENDED": "1"}
-        for job in self._suites():
-            if matches(job.name, *SLOW):
-                job.name, job.env = f"tests/{job.name}", {**job.env, "DRIGS_BIN": self._drigs()}
-                tests.append(job)
         return [tools, build, preload, *installs, *tests, *(self._module(*it) for it in _scripts())]
 
     def _job(self, name: str, kind: Kind, command: list[str], *needs: str, **env: str) -> Job:

@@ -2,6 +2,7 @@
 
 import contextlib
 import enum
+import math
 import os
 import signal
 import subprocess
@@ -49,6 +50,8 @@ class Job:
     slots: int = 1
     # Whether no other job of kind TEST may run beside this one.
     alone: bool = False
+    # Whether the job starts after the others, and only within `Limits.start_within`.
+    is_deferred: bool = False
     # Gets the output of the successful command, and returns more jobs. May raise JobError.
     then: Callable[[str], Iterable["Job"]] = lambda _: ()
 
@@ -61,6 +64,8 @@ class Limits:
     max_load: float
     compute_jobs: int
     test_timeout: float
+    # Seconds from the start of the run, after which no deferred job starts.
+    start_within: float = math.inf
 
 
 @dataclass
@@ -151,6 +156,8 @@ class Queue:
 
     def __init__(self, limits: Limits, logs: Path) -> None:
         self.results: dict[str, Result] = {}
+        # The deferred jobs for which no time was left.
+        self.left_out: list[str] = []
         # Called as soon as a job that has run has its result.
         self.on_end: Callable[[Result], None] = lambda _: None
         self._limits, self._logs = limits, logs
@@ -190,10 +197,10 @@ class Queue:
             if unknown := set(job.needs).difference(names):
                 raise JobError(f"{job.name} needs the unknown job {min(unknown)}")
 
-        def rank(job: Job) -> tuple[bool, float, float]:
+        def rank(job: Job) -> tuple[bool, bool, float, float]:
             # Jobs that share a lock take as long as their sum. One that runs alone goes first, when it need not wait for others.
             serial = sum(it.seconds for it in pending if it is job or it.locks & job.locks)
-            return job.alone, serial, job.seconds
+            return job.alone, not job.is_deferred, serial, job.seconds
 
         self._pending = sorted(pending, key=rank, reverse=True)
 
@@ -223,6 +230,10 @@ class Queue:
                 self._drop(job, "interrupted")
             elif failed := [name for name in job.needs if name in self.results and self.results[name].error]:
                 self._drop(job, f"needs {failed[0]}")
+            elif job.is_deferred and self.elapsed() > self._limits.start_within:
+                self._pending.remove(job)
+                self.log(job).unlink(missing_ok=True)
+                self.left_out.append(job.name)
 
     def _drop(self, job: Job, reason: str) -> None:
         self._pending.remove(job)

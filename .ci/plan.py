@@ -23,10 +23,8 @@ SUITES = {
     "remote": "tests/remote",
     "slurm": "tests/slurm",
 }
-# The costliest tests, with which a run on two slow cores would exceed 90 minutes. .ci/run needs their name; .ci/extended has them all.
-SLOW = """
-    remote/test_histories
-""".split()
+# The suites with a cluster for each module. They come last, because two slow cores cannot run them all within CI's 90 minutes.
+DEFERRED = ["dashboard", "machines", "remote", "slurm"]
 # Rust tests that only compute and do not depend on the wall clock.
 COMPUTING = ["rust/drigs-core", "rust/sim-tests", "rust/core-sim"]
 # Tests that keep all cores busy while their clusters must meet deadlines.
@@ -71,11 +69,6 @@ def matches(name: str, *patterns: str) -> bool:
     return any(fnmatchcase(name, it) or fnmatchcase(name, f"{it.rstrip('/')}/*") for it in patterns)
 
 
-def selects(name: str, *patterns: str) -> bool:
-    """Like `matches`, except that `*` leaves out the slow tests."""
-    return matches(name, *(it for it in patterns if it != "*" or not matches(name, *SLOW)))
-
-
 class Durations:
     """The seconds that each job took when it last passed."""
 
@@ -113,7 +106,7 @@ class Plan:
         jobs = self._all(rust_command)
         wanted = set()
         for pattern in self._patterns:
-            names = [self.rust] if pattern.startswith(f"{self.rust}/") else [job.name for job in jobs if selects(job.name, pattern)]
+            names = [self.rust] if pattern.startswith(f"{self.rust}/") else [job.name for job in jobs if matches(job.name, pattern)]
             if not names:
                 raise JobError(f"no job matches '{pattern}'; --list prints the jobs")
             wanted.update(names)
@@ -129,6 +122,7 @@ class Plan:
     def _job(self, name: str, kind: Kind, command: list[str], *needs: str, **env: str) -> Job:
         locks = frozenset(lock for lock, patterns in LOCKS.items() if matches(name, *patterns))
         job = Job(name, command, kind, self._durations.expected(name), env, needs=needs, locks=locks, alone=matches(name, *ALONE))
+        job.is_deferred = matches(name, *DEFERRED)
         if kind is Kind.TEST and self._has_namespaces:
             job.command = [PRIVATE_NETWORK, *command]
         elif matches(name, *UNRESERVED_PORTS):
@@ -183,7 +177,7 @@ class Plan:
         for pattern in self._patterns:
             if pattern.startswith(f"{self.rust}/") and not any(matches(job.name, pattern) for job in jobs):
                 raise JobError(f"no job matches '{pattern}'; the Rust tests are {' '.join(job.name for job in jobs)}")
-        return [job for job in jobs if selects(job.name, *self._patterns)]
+        return [job for job in jobs if matches(job.name, *self._patterns)]
 
     def _rust_part(self, part: rust_tests.Part) -> Job:
         name = f"{self.rust}/{part.name}"

@@ -16,7 +16,7 @@ from drigs_testing import ROOT, TIMEOUT
 sys.path.insert(0, str(ROOT / ".ci"))
 from extended_plan import INSTALLS, PACKAGES, SYSTEMD_SCENARIOS, ExtendedPlan, is_module
 from job_queue import Job, Kind
-from plan import PRIVATE_NETWORK, SLOW, Durations, Plan
+from plan import PRIVATE_NETWORK, Durations, Plan
 
 PARTS = """tests simulation chaos careless labs clocks upgrade install aarch64 macos windows
     machines remote slurm finetune systemd stalls fuzz"""
@@ -42,12 +42,10 @@ class PlanTest(unittest.TestCase):
             jobs = self.select(Plan, "*", has_namespaces)
             self.assertEqual((jobs["manual/test_tutorials"].alone, jobs["ci/test_ports"].alone), (not has_namespaces, False))
 
-    def test_a_slow_test_runs_by_its_name_and_in_the_extended_checks(self) -> None:
-        default, extended = self.select(Plan, "*"), self.select(ExtendedPlan, "tests")
-        for name in (it for it in SLOW if not it.startswith("rust/")):
-            self.assertNotIn(name, default)
-            self.assertIn(name, self.select(Plan, name))
-            self.assertIn(f"tests/{name}", extended)
+    def test_only_cluster_tests_can_be_left_out(self) -> None:
+        deferred = {name.partition("/")[0] for name, job in self.select(Plan, "*").items() if job.is_deferred}
+        self.assertEqual(deferred, {"dashboard", "machines", "remote", "slurm"})
+        self.assertFalse(any(job.is_deferred for job in self.select(ExtendedPlan, "*").values()))
 
     def test_each_module_is_in_a_part_and_runs_alone_by_name(self) -> None:
         modules = [name for part in PARTS.split() for name in self.select(ExtendedPlan, part) if is_module(name)]

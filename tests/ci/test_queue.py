@@ -47,6 +47,11 @@ class QueueTest(unittest.TestCase):
         jobs = [self.job(name, seconds=seconds) for name, seconds in [("short", 1), ("long", 9), ("medium", 5)]]
         self.assertEqual(list(self.run_jobs(*jobs, max_tests=1)), ["long", "medium", "short"])
 
+    def test_deferred_job_comes_last_and_is_left_out_only_when_the_time_is_up(self) -> None:
+        jobs = self.job("deferred", seconds=9, is_deferred=True), self.job("other")
+        self.assertEqual((list(self.run_jobs(*jobs, max_tests=1)), self.queue.left_out), (["other", "deferred"], []))
+        self.assertEqual((self.run_jobs(*jobs, start_within=-1), self.queue.left_out), ({"other": None}, ["deferred"]))
+
     def test_busy_machine_runs_the_minimum(self) -> None:
         self.run_jobs(*(self.job(name) for name in "abcd"))
         self.assertEqual(self.most_at_once(), 2)
