@@ -1,7 +1,10 @@
 """Nothing needs foresight: a job can become resumable, a resume can be queued, and later jobs get a job's final files."""
 
+import os
+
 from drigs_testing import wait_for
 from project_helpers import ProjectTest, on, sh, until_exists
+from slow_link import slow_link
 
 NEXT_STEP = "step=$(($(cat last.ckpt 2>/dev/null || echo 0) + 1)); echo $step >last.ckpt; echo got $step"
 SHOW = sh("echo got $(head -1 last.ckpt)")
@@ -119,6 +122,13 @@ class Nodes(QueueTest):
         resumed = self.resume(job, *sh("echo got $(cat count)"))
         self.assertIn("it has changed `count`", self.start_failure(resumed))
         self.assertEqual(self.got(self.resume(job, "--setup", "[ -e count ]", *sh("echo got $(cat count)"))), ["1"] * 2)
+
+    def test_a_node_that_is_stopped_during_its_download_has_a_log(self):
+        self.write({"data": os.urandom(8 << 20).hex()})
+        with slow_link(self.workers[1]):
+            job = self.submit("echo got it", "--nodes", 2, "--setup", "exit 1")
+            self.start_failure(job)
+        self.assertIn("before its command started", self.logs(job))
 
     def test_a_setup_that_leaves_them_alone_does_not_bring_back_what_the_job_has_deleted(self):
         setup = "[ -e count ] || echo 0 >count; mkdir -p todo __pycache__; touch todo/a todo/b; date +%N >__pycache__/code.pyc"

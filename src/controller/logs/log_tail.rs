@@ -46,8 +46,13 @@ pub fn excerpt(tail: &Tail, name: TargetRef) -> Vec<String> {
 /// If an attempt failed to start, returns the error message formatted as job output, so that `drigs logs` shows it.
 pub fn start_error(attempt: AttemptId, ending: &Ending) -> Option<Tail> {
     let reason = ending.message.as_ref().filter(|_| ending.reason == EndReason::StartFailed)?;
-    let text = format!("drigs: task {} could not be started: {reason}\n", attempt.task);
-    Some(Tail { of: Bytes(text.len() as u64), text, rank: None })
+    Some(notice(&format!("task {} could not be started: {reason}", attempt.task)))
+}
+
+/// Returns a whole output that has only this line of DRIGS's own.
+pub fn notice(text: &str) -> Tail {
+    let text = format!("drigs: {text}\n");
+    Tail { of: Bytes(text.len() as u64), text, rank: None }
 }
 
 fn last_lines(text: &str, request: &LogRequest) -> String {

@@ -145,9 +145,13 @@ impl OutputReader {
             }
             None => Err(error.clone()),
         };
+        // Another node can fail while this one still downloads, and so has no output.
+        let has_no_command = latest.is_coordinated && latest.common_start.is_none();
+        let unstarted = (has_no_command && ending.is_some() && error.kind == ErrorKind::NotFound)
+            .then(|| log_tail::notice("the attempt ended before its command started"));
         opened.or_else(|cause| {
             Ok(single_chunk(log_tail::to_chunk(
-                tail.ok_or(cause)?,
+                tail.or(unstarted.as_ref()).ok_or(cause)?,
                 attempt,
                 request,
                 &error.message,
