@@ -147,7 +147,11 @@ impl OutputReader {
         };
         // Another node can fail while this one still downloads, and so has no output.
         let has_no_command = latest.is_coordinated && latest.common_start.is_none();
-        let unstarted = (has_no_command && ending.is_some() && error.kind == ErrorKind::NotFound)
+        let has_failed =
+            |it: &Part| it.ending().is_some_and(|it| log_tail::start_error(attempt, it).is_some());
+        let is_absent = error.kind == ErrorKind::NotFound
+            || (error.kind == ErrorKind::Conflict && latest.parts.iter().any(has_failed));
+        let unstarted = (has_no_command && ending.is_some() && is_absent)
             .then(|| log_tail::notice("the attempt ended before its command started"));
         opened.or_else(|cause| {
             Ok(single_chunk(log_tail::to_chunk(
