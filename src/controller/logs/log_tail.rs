@@ -49,7 +49,7 @@ pub fn start_error(attempt: AttemptId, ending: &Ending) -> Option<Tail> {
     Some(notice(&format!("task {} could not be started: {reason}", attempt.task)))
 }
 
-/// Returns a whole output that has only this line of DRIGS's own.
+/// Returns a complete log whose only line is this message from DRIGS.
 pub fn notice(text: &str) -> Tail {
     let text = format!("drigs: {text}\n");
     Tail { of: Bytes(text.len() as u64), text, rank: None }
