@@ -1,7 +1,10 @@
 //! Where a request came from: the caller's IP address, its uid if it is local, and whether the request is cross-origin.
 
 #[cfg(target_os = "linux")]
+mod sock_diag;
+#[cfg(target_os = "linux")]
 mod socket_owner;
+#[cfg(target_os = "linux")]
 pub mod socket_table;
 
 use std::net::IpAddr;

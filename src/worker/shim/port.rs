@@ -9,7 +9,6 @@ use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream},
     os::fd::AsFd as _,
-    path::PathBuf,
     thread,
     time::{Duration, Instant},
 };
@@ -21,9 +20,9 @@ use crate::data::attempt_dir::Launch;
 use crate::system::account::Account;
 use crate::system::docker::Contained;
 use crate::system::process::{Process, Stat, descendants};
-use crate::system::sockets::{OpenSockets, PortTable};
+use crate::system::sockets::{OpenSockets, listeners_for};
 use drigs_client::api::{ApiError, ErrorKind};
-use drigs_client::rpc::peer::socket_table::Socket;
+use drigs_client::rpc::peer::socket_table::{Socket, Table};
 
 /// Decides which sockets belong to an attempt.
 enum Owner {
@@ -128,10 +127,10 @@ impl Owner {
     /// addresses that the job has bound. To reach a container from outside its network namespace, pass the container's address as
     /// `only`.
     fn connect(&self, port: u16, only: Option<IpAddr>) -> io::Result<TcpStream> {
-        let table = self.table(port)?;
-        let processes = table.listeners().next().map(|_| self.processes()).unwrap_or_default();
+        let on_port = self.table().listeners(port)?;
+        let processes = on_port.first().map(|_| self.processes()).unwrap_or_default();
         let open = self.open_sockets(&processes);
-        let own = table.listeners().filter(|socket| self.owns(socket, &open));
+        let own = on_port.iter().filter(|socket| self.owns(socket, &open));
         let bound: Vec<IpAddr> = own.map(|socket| socket.local.ip()).collect();
         let mut failure = io::Error::other(match (bound.is_empty(), only) {
             (true, _) if open.is_incomplete => {
@@ -150,7 +149,7 @@ impl Owner {
             None => LOOPBACK.into_iter().chain(bound.into_iter().filter(is_other_local)).collect(),
         };
         for address in addresses {
-            let listeners = table.listeners_for(address);
+            let listeners = listeners_for(&on_port, address);
             if listeners.is_empty() || !listeners.iter().all(|socket| self.owns(socket, &open)) {
                 continue;
             }
@@ -181,14 +180,15 @@ impl Owner {
         let (client, deadline) = (stream.local_addr()?, Instant::now() + VERIFY_TIMEOUT);
         loop {
             let is_last_try = Instant::now() >= deadline;
-            let (table, open) = (self.table(server.port())?, self.open_sockets(&processes));
-            let current = table.listeners_for(server.ip());
+            let end = self.table().connected(server, client)?;
+            let current = listeners_for(&self.table().listeners(server.port())?, server.ip());
+            let open = self.open_sockets(&processes);
             let kept_port = !current.is_empty() && current.iter().all(|it| listeners.contains(it));
-            let is_verified = table.server_end(client, server).is_some_and(|end| {
+            let is_verified = end.is_some_and(|end| {
                 // No process is seen to hold a connection that waits in the listener's backlog, was closed already, or was
                 // passed to a hidden process.
                 let is_hidden = open.is_incomplete && current.iter().any(|it| it.uid == end.uid);
-                self.owns(end, &open) || (kept_port && (end.inode == 0 || is_hidden))
+                self.owns(&end, &open) || (kept_port && (end.inode == 0 || is_hidden))
             });
             if is_verified {
                 return Ok(());
@@ -204,12 +204,11 @@ impl Owner {
         }
     }
 
-    fn table(&self, port: u16) -> io::Result<PortTable> {
-        let process = match self {
-            Owner::Network(init) => init.proc_dir(),
-            Owner::ProcessTree { .. } | Owner::Container(_) => PathBuf::from("/proc/self"),
-        };
-        PortTable::read(&process, port)
+    fn table(&self) -> Table {
+        match self {
+            Owner::Network(init) => Table::Of(init.proc_dir()),
+            Owner::ProcessTree { .. } | Owner::Container(_) => Table::Own,
+        }
     }
 
     fn processes(&self) -> Vec<Process> {

@@ -1,20 +1,11 @@
-//! Reads from `/proc` which TCP sockets use a port, and which sockets a set of processes has open.
+//! Finds the sockets that could receive a connection, and those that a set of processes has open.
 
-use std::{
-    collections::BTreeSet,
-    fs, io,
-    net::{IpAddr, SocketAddr},
-    path::Path,
-    thread,
-};
+use std::{collections::BTreeSet, fs, io, net::IpAddr, path::Path, thread};
 
 use rustix::thread::{Gid, Uid, set_thread_res_gid, set_thread_res_uid};
 
 use crate::system::{account::Account, process::Process};
-use drigs_client::rpc::peer::socket_table::{self, Socket};
-
-/// The TCP sockets of one network namespace that have a given local port.
-pub struct PortTable(Vec<Socket>);
+use drigs_client::rpc::peer::socket_table::Socket;
 
 /// The sockets that a set of processes has open.
 #[derive(Default)]
@@ -25,28 +16,12 @@ pub struct OpenSockets {
     pub is_incomplete: bool,
 }
 
-impl PortTable {
-    /// Reads the sockets on `port` in the network namespace of the process whose `/proc` directory is `process`.
-    pub fn read(process: &Path, port: u16) -> io::Result<PortTable> {
-        socket_table::on_port(process, port).map(PortTable)
-    }
-
-    pub fn listeners(&self) -> impl Iterator<Item = &Socket> {
-        self.0.iter().filter(|socket| socket.is_listening)
-    }
-
-    /// Returns every listener that could receive a connection to `address`. A listener on `::` may also accept IPv4.
-    pub fn listeners_for(&self, address: IpAddr) -> Vec<Socket> {
-        let covers = |bound: IpAddr| {
-            bound == address || (bound.is_unspecified() && (bound.is_ipv6() || address.is_ipv4()))
-        };
-        self.listeners().filter(|socket| covers(socket.local.ip())).copied().collect()
-    }
-
-    /// Returns the server's end of the connection from `client` to `server`.
-    pub fn server_end(&self, client: SocketAddr, server: SocketAddr) -> Option<&Socket> {
-        self.0.iter().find(|socket| socket.local == server && socket.remote == client)
-    }
+/// Returns each of `listeners` that could receive a connection to `address`. A listener on `::` may also accept IPv4.
+pub fn listeners_for(listeners: &[Socket], address: IpAddr) -> Vec<Socket> {
+    let covers = |bound: IpAddr| {
+        bound == address || (bound.is_unspecified() && (bound.is_ipv6() || address.is_ipv4()))
+    };
+    listeners.iter().filter(|socket| covers(socket.local.ip())).copied().collect()
 }
 
 impl OpenSockets {

@@ -1,16 +1,26 @@
-//! Reads the kernel's table of TCP sockets from `/proc/PID/net/tcp` and `tcp6` (proc_net(5)).
+//! Looks up TCP sockets in the kernel's table.
 
 use std::{
     fs::File,
     io::{self, BufRead as _, BufReader},
     net::SocketAddr,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use procfs_core::{
     ExplicitSystemInfo, FromReadSI as _,
     net::{TcpNetEntries, TcpState},
 };
+
+use super::sock_diag;
+
+/// The sockets of one network namespace.
+pub enum Table {
+    /// That of this process. It is read from `/proc` where sock_diag(7) is missing or forbidden.
+    Own,
+    /// That of the process with this directory in `/proc`.
+    Of(PathBuf),
+}
 
 /// A TCP socket. IPv4-mapped addresses appear as IPv4.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,11 +41,44 @@ const SYSTEM: ExplicitSystemInfo = ExplicitSystemInfo {
     is_little_endian: cfg!(target_endian = "little"),
 };
 
-/// Returns the sockets with the local port `port`, in the network namespace of the process whose `/proc` directory is `process`.
-///
-/// # Errors
-/// The table cannot be read.
-pub fn on_port(process: &Path, port: u16) -> io::Result<Vec<Socket>> {
+impl Table {
+    /// # Errors
+    /// The table cannot be read.
+    pub fn listeners(&self, port: u16) -> io::Result<Vec<Socket>> {
+        self.find(|| sock_diag::listeners(port), port, |it| it.is_listening)
+    }
+
+    /// Returns the socket at `local` that is connected to `remote`. Both must be [`canonical`].
+    ///
+    /// # Errors
+    /// The table cannot be read.
+    pub fn connected(&self, local: SocketAddr, remote: SocketAddr) -> io::Result<Option<Socket>> {
+        let ask = || sock_diag::connected(local, remote).map(|it| vec![it]);
+        Ok(self.find(ask, local.port(), |it| (it.local, it.remote) == (local, remote))?.pop())
+    }
+
+    fn find(
+        &self,
+        ask: impl FnOnce() -> Option<Vec<Socket>>,
+        port: u16,
+        matches: impl Fn(&Socket) -> bool,
+    ) -> io::Result<Vec<Socket>> {
+        let mut sockets = match self {
+            Table::Own => ask().map_or_else(|| on_port("/proc/self".as_ref(), port), Ok)?,
+            Table::Of(process) => on_port(process, port)?,
+        };
+        sockets.retain(|it| it.local.port() == port && matches(it));
+        Ok(sockets)
+    }
+}
+
+/// Turns an IPv4-mapped address into an IPv4 one.
+pub fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
+}
+
+/// Returns the sockets that have `port` at either end, from `net/tcp` and `net/tcp6` of `process` (proc_net(5)).
+fn on_port(process: &Path, port: u16) -> io::Result<Vec<Socket>> {
     let (mut sockets, port_text) = (Vec::new(), format!(":{port:04X} "));
     for name in ["tcp", "tcp6"] {
         let file = match File::open(process.join("net").join(name)) {
@@ -46,7 +89,7 @@ pub fn on_port(process: &Path, port: u16) -> io::Result<Vec<Socket>> {
         for line in BufReader::new(file).lines() {
             let line = line?;
             if line.contains(&port_text) {
-                sockets.extend(parse_line(&line).filter(|socket| socket.local.port() == port));
+                sockets.extend(parse_line(&line));
             }
         }
     }
@@ -56,7 +99,6 @@ pub fn on_port(process: &Path, port: u16) -> io::Result<Vec<Socket>> {
 fn parse_line(line: &str) -> Option<Socket> {
     // The parser skips a header.
     let entry = TcpNetEntries::from_read(format!("\n{line}").as_bytes(), &SYSTEM).ok()?.0.pop()?;
-    let canonical = |it: SocketAddr| SocketAddr::new(it.ip().to_canonical(), it.port());
     Some(Socket {
         local: canonical(entry.local_address),
         remote: canonical(entry.remote_address),
