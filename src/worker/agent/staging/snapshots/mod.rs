@@ -4,6 +4,7 @@ mod last;
 pub mod link;
 pub mod location;
 mod node;
+mod ration;
 mod round;
 pub mod scanner;
 pub mod uploader;

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::link::{Link, Note};
+use super::ration::Ration;
 use super::scanner::{Record, Scanner};
 use crate::agent::staging::capture::{budget, copies::Capture, look::Look};
 use crate::agent::staging::gang::changes::{KEPT, Micros, PathId, from_nanos, path_id};
@@ -24,10 +25,6 @@ use drigs_client::blob::{self, About, Progress, Sink, StatCache};
 use drigs_client::spawn_blocking;
 use drigs_core::model::{BlobHash, Bytes};
 
-/// Suspensions take at most one part in this many of a job's time.
-const SUSPENSION_FACTOR: u32 = 100;
-/// An attempt's first snapshot may take this many suspensions at once, because a round can fail.
-const FIRST_TRIES: u32 = 5;
 const MAX_NAMES: usize = 20;
 
 pub struct Node {
@@ -54,8 +51,7 @@ pub struct Memory {
     pub was_disturbed: bool,
     /// See [`Gang::obsolete`].
     pub obsolete: BTreeSet<(PathId, Micros)>,
-    /// The number of suspensions, the total length of those after the first, and the length of the last.
-    suspended: (u32, Duration, Duration),
+    ration: Ration,
     /// The messages that the job's output has.
     reported: BTreeSet<String>,
 }
@@ -111,7 +107,6 @@ impl Node {
         is_whole: bool,
     ) -> Status {
         let (watch, memory) = (&record.watch, self.memory.lock());
-        let (count, sum, last) = memory.suspended;
         let describe = |path: &Path| {
             (observed.writes(path), look.listing.get(path).map_or(0, |it| it.modified))
         };
@@ -123,8 +118,7 @@ impl Node {
             has_save: watch.fresh().any(|it| it.is_weights() || !it.is_restless()),
             is_busy: memory.was_disturbed || look.has_hidden_writes(),
             needs_suspension: look.has_hidden_writes(),
-            may_suspend: (!record.has_stored && count < FIRST_TRIES)
-                || (sum + last) * SUSPENSION_FACTOR <= self.began.elapsed(),
+            may_suspend: memory.ration.allows(record.has_stored, self.began.elapsed()),
             has_succeeded: false,
             shapes: if self.link.is_some() { watch.shapes(&describe) } else { Default::default() },
         }
@@ -256,11 +250,6 @@ impl Pause {
 
 impl Drop for Pause {
     fn drop(&mut self) {
-        let (count, sum, last) = &mut self.node.memory.lock().suspended;
-        *last = self.began.elapsed();
-        if *count > 0 {
-            *sum += *last;
-        }
-        *count += 1;
+        self.node.memory.lock().ration.charge(self.began.elapsed(), self.node.began.elapsed());
     }
 }

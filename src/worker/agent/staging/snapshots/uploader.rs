@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
+use tracing::debug;
 
 use super::last;
 use super::link::{Link, Outcome, Round, Step};
@@ -237,11 +238,11 @@ impl Uploader {
         if let Some((cause, remedy)) = problem {
             self.node.warn(format!("checkpoint sync cannot follow this node's writes ({cause}), so a snapshot can have shards of different saves; {remedy}"));
         }
-        if let Some(path) = awaited {
-            self.cause = format!("`{}` seems unfinished", path.to_string_lossy().escape_debug());
-        } else if status.needs_suspension && !status.may_suspend {
+        if status.needs_suspension && !status.may_suspend {
             self.cause =
                 String::from("suspending the job more often would take over 1 % of its time");
+        } else if let Some(path) = awaited {
+            self.cause = format!("`{}` seems unfinished", path.to_string_lossy().escape_debug());
         }
         self.warn_at = status
             .has_save
@@ -366,6 +367,7 @@ impl Uploader {
     }
 
     fn note_failure(&mut self, error: &blob::Error) {
+        debug!(attempt = %self.node.client.attempt, %error, "no snapshot stored");
         match error {
             blob::Error::Cancelled => self.cause = String::from("another node has not finished it"),
             blob::Error::Changed(name) => {
