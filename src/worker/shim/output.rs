@@ -179,9 +179,12 @@ impl Output {
 
     fn flush(&mut self) {
         while !self.unwritten.is_empty() {
-            let piece = &self.unwritten[..self.unwritten.len().min(EXEMPT_BYTES)];
-            let allowed = self.allowance.take(&self.file, piece.len() as u64);
-            let Ok(written @ 1..) = allowed.and_then(|()| self.file.write(piece)) else { return };
+            // A nearly full disk may still have room for a part.
+            let lengths = [usize::MAX, EXEMPT_BYTES].map(|it| self.unwritten.len().min(it));
+            let allowed =
+                lengths.into_iter().find(|it| self.allowance.take(&self.file, *it as u64).is_ok());
+            let write = |length| self.file.write(&self.unwritten[..length]);
+            let Some(Ok(written @ 1..)) = allowed.map(write) else { return };
             self.unwritten.drain(..written);
             if self.unwritten.is_empty() && self.lost > 0 {
                 let lost = Bytes(std::mem::take(&mut self.lost));
