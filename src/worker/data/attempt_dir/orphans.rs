@@ -66,6 +66,7 @@ pub fn shims_of(root: &Path) -> Vec<Process> {
             || drigs_client::proc::read_memory_file(process.pid, "cmdline").unwrap_or_default();
         process.is_shim()
             && args().split(|byte| *byte == 0).any(|arg| arg == root.as_os_str().as_bytes())
+            && !sees_another(*process, root)
     };
     let all = Stat::read_all().into_iter().filter(|stat| !stat.zombie).map(|stat| stat.process);
     all.filter(|process| has_job_uid(*process)).filter(is_for).collect()
@@ -86,14 +87,23 @@ pub fn by_output(outputs: &[PathBuf]) -> ByOutput {
     let all = Stat::read_all();
     let alive = all.iter().filter(|stat| !stat.zombie).map(|stat| stat.process);
     let mut found = ByOutput::default();
+    let is_foreign = |process| outputs.iter().any(|path| sees_another(process, path));
     for process in alive.filter(|process| has_job_uid(*process)) {
-        if is_shim_of(process, &outputs) {
+        if is_shim_of(process, &outputs) && !is_foreign(process) {
             found.shims.push(process);
-        } else if prints_to(process, &outputs) {
+        } else if prints_to(process, &outputs) && !is_foreign(process) {
             found.writers.push(process);
         }
     }
     found
+}
+
+/// Whether `path` is another file for `process` than for this one. Workers in containers can have different directories at one path.
+fn sees_another(process: Process, path: &Path) -> bool {
+    let id = |path: &Path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
+    let theirs =
+        path.strip_prefix("/").ok().and_then(|it| id(&process.proc_dir().join("root").join(it)));
+    theirs.zip(id(path)).is_some_and(|(theirs, own)| theirs != own)
 }
 
 fn is_shim_of(process: Process, outputs: &[PathBuf]) -> bool {
