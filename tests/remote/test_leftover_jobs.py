@@ -21,6 +21,8 @@ class LeftoverJobs(ClusterTest):
         worker = self.cluster.add_worker(start=False)
         worker.data = self.cluster.dir / "same-path"
         worker.shell(f"mkdir {worker.data} {worker.dir}/disk; mount --bind {worker.dir}/disk {worker.data}")
+        # Containers do not share a cgroup.
+        worker.shell("mount -t tmpfs none /sys/fs/cgroup")
         worker.start()
         self.cluster.wait_for_worker(worker)
         return worker
