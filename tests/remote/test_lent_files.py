@@ -132,6 +132,13 @@ class Lending(ProjectTest):
                 self.assertEqual(self.fetched(job), left, f"seed {seed}")
                 self.assertEqual(self.outputs(job), outputs, f"seed {seed}")
 
+    def test_a_borrowed_directory_is_newer_than_the_files_as_a_copied_one_is(self):
+        """Otherwise `make` would skip a rule that depends on the directory."""
+        self.run_program()
+        self.write({"list": ""})
+        (self.dir / PARTS[0]).touch()
+        self.finish(self.cluster.submit("--files", ".", *sh(f"test ! list -nt {PARTS[0]}")))
+
     def test_another_user_gets_a_copy(self):
         _, _, first = self.run_program()
         _, found, second = self.run_program(token=self.bob)

@@ -10,6 +10,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use rustix::fs::{AtFlags, Timespec, Timestamps, UTIME_NOW, utimensat};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
@@ -136,7 +137,8 @@ impl Lenders {
         let move_all = move || {
             let wanted = |path: &Path| common.as_ref().is_none_or(|it| it.contains(path));
             // A full disk may have no room for the record.
-            let Lent { tops, mut paths, is_all } = loan.lend(&lender, &wanted).unwrap_or_default();
+            let Lent { tops, mut paths, dirs, is_all } =
+                loan.lend(&lender, &wanted).unwrap_or_default();
             if tops.is_empty() {
                 return Ok(Borrowed::default());
             }
@@ -149,6 +151,10 @@ impl Lenders {
             let stayed =
                 HashSet::<&Path>::from_iter(tops.iter().map(|it| &**it).filter(has_stayed));
             paths.retain(|it| stayed.is_empty() || !it.ancestors().any(|it| stayed.contains(it)));
+            // The directories of a copy are new, and `make` compares their times.
+            let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+            let now = Timestamps { last_access: now, last_modification: now };
+            dirs.iter().for_each(|it| _ = utimensat(&to, it, &now, AtFlags::SYMLINK_NOFOLLOW));
             let is_all = is_all && common.is_none() && stayed.is_empty();
             Ok(Borrowed { paths, is_all, times: offer.times })
         };

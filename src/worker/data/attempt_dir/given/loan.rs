@@ -28,6 +28,8 @@ pub struct Lent {
     pub tops: Vec<PathBuf>,
     /// Those, and everything below them.
     pub paths: Vec<PathBuf>,
+    /// The directories among `paths`.
+    pub dirs: Vec<PathBuf>,
     /// Whether `paths` covers everything that the attempt started with.
     pub is_all: bool,
 }
@@ -105,9 +107,11 @@ impl Loan {
         // Otherwise a power cut could make the files look deleted by the job.
         let written = self.0.write_all_at(&encode_entries(&entries), HEADER_BYTES as u64);
         written.and_then(|()| self.0.sync_data()).inspect_err(|_| _ = self.clear())?;
+        let dirs = entries.iter().filter(|it| it.flags & DIRECTORY != 0);
+        let dirs = dirs.map(|it| it.path.clone()).collect();
         let paths = Vec::from_iter(entries.into_iter().map(|it| it.path));
         let tops = paths.iter().filter(|it| mixed.contains(parent(it))).cloned().collect();
-        Ok(Lent { tops, is_all: paths.len() == count, paths })
+        Ok(Lent { tops, is_all: paths.len() == count, paths, dirs })
     }
 
     /// Ends the loan, once all lent files are written again.
