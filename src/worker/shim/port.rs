@@ -265,7 +265,8 @@ mod tests {
     #[test]
     fn a_connection_that_another_process_received_is_rejected() {
         let job = Owner::Container("a container without processes".into());
-        let listeners = |at: SocketAddr| job.table(at.port()).unwrap().listeners_for(at.ip());
+        let listeners =
+            |at: SocketAddr| listeners_for(&job.table().listeners(at.port()).unwrap(), at.ip());
         let service = TcpListener::bind("127.0.0.1:0").unwrap();
         let server = service.local_addr().unwrap();
         let stream = TcpStream::connect(server).unwrap();
