@@ -794,6 +794,7 @@ class Client:
 
     def _next_attempt(self, job: str | Job, shown: int) -> tuple[int, bool] | None:
         """The one after `shown`, once it has begun, and whether the task is over; `None` where the task is over without another."""
+        began = time.monotonic()
         while True:
             task = self._task(job)
             number, is_finished = task["attempt"], JobStatus(task["status"]).is_finished
@@ -804,7 +805,8 @@ class Client:
                 return int(number), is_finished
             if is_finished:
                 return None
-            time.sleep(POLL)
+            # On a free worker, a task starts within milliseconds.
+            time.sleep(min(POLL, (time.monotonic() - began) / 2))
 
     def _task(self, task: str | Job) -> dict[str, Any]:
         """That, or the first one of a job."""
