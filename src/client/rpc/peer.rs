@@ -3,6 +3,8 @@
 #[cfg(target_os = "linux")]
 mod sock_diag;
 #[cfg(target_os = "linux")]
+pub mod socket;
+#[cfg(target_os = "linux")]
 mod socket_owner;
 #[cfg(target_os = "linux")]
 pub mod socket_table;

@@ -22,7 +22,7 @@ use crate::system::docker::Contained;
 use crate::system::process::{Process, Stat, descendants};
 use crate::system::sockets::{OpenSockets, listeners_for};
 use drigs_client::api::{ApiError, ErrorKind};
-use drigs_client::rpc::peer::socket_table::{Socket, Table};
+use drigs_client::rpc::peer::{socket::Socket, socket_table::Table};
 
 /// Decides which sockets belong to an attempt.
 enum Owner {

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs, io, net::IpAddr, path::Path, thread};
 use rustix::thread::{Gid, Uid, set_thread_res_gid, set_thread_res_uid};
 
 use crate::system::{account::Account, process::Process};
-use drigs_client::rpc::peer::socket_table::Socket;
+use drigs_client::rpc::peer::socket::Socket;
 
 /// The sockets that a set of processes has open.
 #[derive(Default)]

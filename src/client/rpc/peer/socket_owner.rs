@@ -2,7 +2,7 @@
 
 use tokio::net::TcpStream;
 
-use super::socket_table::{Table, canonical};
+use super::{socket::canonical, socket_table::Table};
 
 /// Returns the uid that owns the client end of a local connection, or `None` if that socket is closed or in another network
 /// namespace.

@@ -13,6 +13,7 @@ use procfs_core::{
 };
 
 use super::sock_diag;
+use super::socket::{Socket, canonical};
 
 /// The sockets of one network namespace.
 pub enum Table {
@@ -20,17 +21,6 @@ pub enum Table {
     Own,
     /// That of the process with this directory in `/proc`.
     Of(PathBuf),
-}
-
-/// A TCP socket. IPv4-mapped addresses appear as IPv4.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Socket {
-    pub local: SocketAddr,
-    pub remote: SocketAddr,
-    pub is_listening: bool,
-    pub uid: u32,
-    /// The socket's inode number, or 0 for a connection that is closed or not yet accepted.
-    pub inode: u64,
 }
 
 /// The parser needs only the byte order.
@@ -70,11 +60,6 @@ impl Table {
         sockets.retain(|it| it.local.port() == port && matches(it));
         Ok(sockets)
     }
-}
-
-/// Turns an IPv4-mapped address into an IPv4 one.
-pub fn canonical(address: SocketAddr) -> SocketAddr {
-    SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
 /// Returns the sockets that have `port` at either end, from `net/tcp` and `net/tcp6` of `process` (proc_net(5)).
