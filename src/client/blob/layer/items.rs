@@ -18,7 +18,7 @@ use super::super::thread::{on_thread, run_with};
 use super::super::tree::{Store, Tree};
 use super::super::upload::{Progress, upload};
 use super::about::About;
-use drigs_core::model::BlobHash;
+use drigs_core::model::{BlobHash, Sort as _};
 
 #[derive(Clone, Debug, Default)]
 pub struct Layer {
@@ -153,7 +153,7 @@ impl Layer {
     /// A chunk cannot be read or stored.
     pub async fn store(self, store: &Store) -> Result<BlobHash> {
         let (mut runs, mut description) = (Vec::new(), Description::default());
-        for (mut entries, extent) in self.runs() {
+        for (mut entries, extent) in self.runs().into_iter().flatten() {
             entries.retain(|it| description.admit(it));
             let chunks = match extent {
                 Some(Extent { tree, range, .. }) => tree.reuse(range).await?,
@@ -184,7 +184,8 @@ impl Layer {
         self,
         receive: impl FnOnce(Download) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (entries, extents): (Vec<_>, Vec<_>) = self.runs().into_iter().unzip();
+        let (entries, extents): (Vec<_>, Vec<_>) =
+            self.runs().into_iter().flat_map(in_stored_order).unzip();
         drop(self);
         let listing = entries.into_iter().flatten().scan(0, |end, entry| {
             let offset = std::mem::replace(end, *end + entry.size());
@@ -197,8 +198,8 @@ impl Layer {
         run_with(feed, on_thread(move || receive(download))).await
     }
 
-    /// Groups the entries by their trees, so that those are read from start to end.
-    fn runs(&self) -> Vec<Run> {
+    /// Groups the entries by their trees, so that those are read one after another.
+    fn runs(&self) -> Vec<Vec<Run>> {
         let mut trees = Vec::<(BlobHash, Vec<Run>)>::new();
         let mut last = 0;
         for (path, item) in &self.items {
@@ -213,18 +214,30 @@ impl Layer {
                 last = trees.iter().position(|it| it.0 == root).unwrap_or(trees.len());
                 trees.extend((last == trees.len()).then(|| (root, Vec::new())));
             }
-            let runs = &mut trees[last].1;
-            match (runs.last_mut(), extent) {
-                (Some((entries, _)), None) => entries.push(entry),
-                (Some((entries, Some(all))), Some(next)) if all.range.end == next.range.start => {
-                    all.range.end = next.range.end;
-                    entries.push(entry);
-                }
-                _ => runs.push((vec![entry], extent.cloned())),
-            }
+            append(&mut trees[last].1, [entry], extent);
         }
-        trees.into_iter().flat_map(|it| it.1).collect()
+        trees.into_iter().map(|it| it.1).collect()
     }
+}
+
+/// Continues the last of `runs`, if `extent` follows it.
+fn append(runs: &mut Vec<Run>, more: impl IntoIterator<Item = Entry>, extent: Option<&Extent>) {
+    match (runs.last_mut(), extent) {
+        (Some((entries, _)), None) => entries.extend(more),
+        (Some((entries, Some(all))), Some(next)) if all.range.end == next.range.start => {
+            all.range.end = next.range.end;
+            entries.extend(more);
+        }
+        _ => runs.push((Vec::from_iter(more), extent.cloned())),
+    }
+}
+
+/// Each run reads whole chunks, and a tree that came from a tar archive can have its files in any order.
+fn in_stored_order(mut runs: Vec<Run>) -> Vec<Run> {
+    runs.order_by_key(|it| it.1.as_ref().map(|it| it.range.start));
+    let mut joined = Vec::new();
+    runs.into_iter().for_each(|(entries, extent)| append(&mut joined, entries, extent.as_ref()));
+    joined
 }
 
 impl Item {
