@@ -17,9 +17,9 @@ use super::socket::{Socket, canonical};
 
 /// The sockets of one network namespace.
 pub enum Table {
-    /// That of this process. It is read from `/proc` where sock_diag(7) is missing or forbidden.
+    /// This process's namespace. Its table is read from `/proc` where sock_diag(7) is missing or forbidden.
     Own,
-    /// That of the process with this directory in `/proc`.
+    /// The namespace of the process that has this directory in `/proc`.
     Of(PathBuf),
 }
 

@@ -98,7 +98,7 @@ pub fn by_output(outputs: &[PathBuf]) -> ByOutput {
     found
 }
 
-/// Whether `path` is another file for `process` than for this one. Workers in containers can have different directories at one path.
+/// Whether `path` names a different file in the mounts of `process`. Workers in containers can have different directories at one path.
 fn sees_another(process: Process, path: &Path) -> bool {
     let id = |path: &Path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
     let theirs =
