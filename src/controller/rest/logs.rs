@@ -59,7 +59,7 @@ pub(super) struct LogsQuery {
     progress: bool,
 }
 
-/// Interval for checking whether a waiting task has started, while a client follows its logs.
+/// Longest interval for checking whether a waiting task has started, while a client follows its logs.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Get a task's output. A job ID selects the job's first task.
@@ -194,8 +194,11 @@ async fn task_state(api: &dyn Api, task: TaskId) -> Result<Option<TaskState>, Ap
 
 /// Returns when `task` has started, or has ended without starting.
 async fn wait_for_start(api: &dyn Api, task: TaskId) -> Result<(), ApiError> {
+    // On a free worker, a task starts within milliseconds.
+    let mut pause = Duration::from_millis(5);
     loop {
-        sleep(POLL_INTERVAL).await;
+        sleep(pause).await;
+        pause = POLL_INTERVAL.min(pause * 3 / 2);
         api.allows(Role::Viewer, "read output")?;
         if !matches!(
             task_state(api, task).await?,
