@@ -39,6 +39,8 @@ PACKAGES = {
 }
 # These build their own programs, and need neither `tools` nor `build`.
 OWN_BUILDS = ["aarch64", "fuzz", "macos"]
+# The first has no private network, and the second keeps two cores busy.
+ALONE = ["remote/test_cuda_wheels", "remote/test_many_instants"]
 CHAOS = {
     "chaos/short": "run --short",
     "chaos/failover": "run --failover 18 --faults 100",
@@ -122,7 +124,7 @@ class ExtendedPlan(Plan):
             script = f'scratch=$(mktemp -d); echo "the files are in $scratch"\n{script}\nrm -rf "$scratch"'
         command = ["bash", "-euc", f"built=$1\n{script}", name, str(self._target / "debug")]
         # Many modules download, and so get no private network. Only those whose clusters make their own run beside others.
-        is_alone = name == "remote/test_cuda_wheels" or not matches(name, "remote", "simulation")
+        is_alone = name in ALONE or not matches(name, "remote", "simulation")
         return Job(name, command, Kind.TEST, self._durations.expected(name), env, needs=needs, alone=is_alone)
 
 
