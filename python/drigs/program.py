@@ -12,6 +12,9 @@ import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
 
+# Read at import, because the first call of `sysconfig` is not thread-safe before Python 3.12.
+_SCRIPTS = [sysconfig.get_path("scripts"), sysconfig.get_path("scripts", f"{os.name}_user")]
+
 
 def find() -> str:
     """DRIGS_BIN, or what was installed with this package, or what is on the path."""
@@ -52,8 +55,7 @@ def _installed() -> Iterator[str]:
     packages = Path(__file__).parent.parent
     # `pip install --target DIR` puts it in DIR/bin, and `uv run --with` in another prefix than the interpreter's.
     beside = [str(it / "bin") for it in (packages, *(packages.parents[2:3] if packages.name == "site-packages" else ()))]
-    scripts = [sysconfig.get_path("scripts"), sysconfig.get_path("scripts", f"{os.name}_user")]
-    return (path for place in [*beside, *scripts] if (path := shutil.which("drigs", path=place)))
+    return (path for place in [*beside, *_SCRIPTS] if (path := shutil.which("drigs", path=place)))
 
 
 @functools.cache

@@ -175,6 +175,20 @@ class Program(unittest.TestCase):
             with mock.patch.object(program, "__file__", str(packages / "drigs/program.py")):
                 self.assertEqual(program.own(), str(self.top / "bin/drigs"))
 
+    def test_threads_can_look_for_the_program_at_once(self) -> None:
+        """The first call of `sysconfig` loads a module. Meanwhile, other threads got half of its settings."""
+        script = """if True:
+            import sys, sysconfig, time
+            from concurrent.futures import ThreadPoolExecutor
+            class SlowImports:
+                def find_spec(name, *_):
+                    time.sleep(0.2 * name.startswith("_sysconfigdata"))
+            sys.meta_path.insert(0, SlowImports)
+            from drigs import program
+            list(ThreadPoolExecutor(4).map(lambda _: program.own(), range(4)))
+        """
+        subprocess.run([sys.executable, "-S", "-c", script], env={"PYTHONPATH": str(Path(drigs.__file__).parents[1])}, check=True)
+
     def test_a_failure_of_the_program_is_raised_whatever_it_prints(self) -> None:
         """HKUDS/OpenHarness#204, zeek/btest#88: a full pipe or invalid UTF-8 made the caller hang."""
         write("a")
