@@ -14,7 +14,8 @@ import json, math, os, time
 with open(os.environ["DRIGS_RESULTS_FILE"], "a", buffering=1) as file:
     for step in range(10_000):
         print(json.dumps({"step": step, "loss": math.sin(step), "at": time.time()}), file=file)
-        time.sleep(0 if os.path.exists("/var/tmp/more") else 0.1)
+        if not os.path.exists("/var/tmp/more"):
+            time.sleep(0.1)
 while not os.path.exists("/var/tmp/end"):
     time.sleep(1)
 """
