@@ -22,7 +22,8 @@ def read(path):
 
 print(json.dumps([read(it) for it in sys.argv[1:]]))
 """
-TRAIN = 'python logging_trainers.py {} || {{ find . -name "*tfevents*" -newer logging_trainers.py -exec truncate -s -3 {{}} +; exit 1; }}'
+# After a crash, each event file gets the start of one more record. A record that was whole before may already have been read.
+TRAIN = 'python logging_trainers.py {} || {{ for it in $(find . -name "*tfevents*"); do head -c 20 $it >>$it; done; exit 1; }}'
 
 
 def join(parts: list[tuple[str, list]]) -> dict:

@@ -36,4 +36,6 @@ class TorchResume(CheckpointTest):
         *earlier, note = self.logs(job, "--attempt", 1).splitlines()
         self.assertEqual(earlier, steps[:200])
         self.assertRegex(note, f"^drigs: .*{worker.name}.*not uploaded")
-        self.assertEqual(self.logs(job).splitlines(), steps[150:])
+        # A snapshot has the torn file if none was taken before that save began.
+        skipped = "drigs: `step-200.pt` is not offered in DRIGS_RESTORE_CHECKPOINT, because it is truncated or lacks files\n"
+        self.assertEqual(self.logs(job).removeprefix(skipped).splitlines(), steps[150:])
