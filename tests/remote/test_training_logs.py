@@ -1,5 +1,6 @@
 """A task's results and curves come from the logs that it has written itself. A log that cannot be read never fails it."""
 
+import json
 import shutil
 import subprocess
 import tempfile
@@ -171,6 +172,20 @@ class Logs(LogTest):
         job = self.finish(script, "--files", ".", "--checkpoint-sync", "--results", "$DRIGS_CHECKPOINT_DIR/c-*/trainer_state.json")
         self.assertEqual(self.curves(job), {"loss": [(9, 1), (10, 2)]})
         self.assertIn("add --checkpoint-sync", self.cluster.error("submit", "--results", "$DRIGS_CHECKPOINT_DIR/x", "--", "true"))
+
+    def test_the_trainer_state_of_a_resumed_job_continues_the_curve(self) -> None:
+        def save(last: int) -> str:
+            history = json.dumps({"log_history": [{"step": it, "loss": it} for it in range(1, last + 1)]}, indent=1)
+            return f"sleep 0.02; mkdir c-{last}; echo '{history}' >c-{last}/state.json; "
+
+        for flags in ["--results", "c-*/state.json"], []:
+            job = self.finish(save(2) + "exit 1", "--files", ".", *flags, state="FAILED")
+            # This job is killed before it has written its last state.
+            job = self.resume(self.resume(job, save(3) + "mkdir c-9; touch c-9/state.json; exit 1"), save(4) + "rm -r c-2 c-9")
+            if not flags:
+                self.cluster.drigs("update", job, "--results", "c-*/state.json")
+            self.assertEqual(self.curves(job), {"loss": [(1, 1), (2, 2), (3, 3), (4, 4)]})
+            self.assertEqual(self.results(job), ({"step": "4", "loss": "4"}, None))
 
     def test_a_log_is_read_with_the_rights_of_the_jobs_user(self) -> None:
         shared, seen = self.shared_dir()

@@ -249,8 +249,13 @@ impl Logs {
     pub fn take_summary(&mut self, mask: &dyn Fn(String) -> String) -> Option<Summary> {
         std::mem::take(&mut self.has_changed).then(|| {
             let counted = self.counted();
-            let names =
-                Vec::from_iter(counted.iter().map(|it| mask(it.name.display().to_string())));
+            // Documents replace each other, so those of all attempts share the name of their pattern.
+            let has_others = counted.iter().any(|it| !it.log.is_document() && it.log.offset() > 0);
+            let name_of = |it: &&Entry| match &self.places.named {
+                Some(pattern) if it.log.is_document() && !has_others => pattern.clone(),
+                _ => it.name.display().to_string(),
+            };
+            let names = Vec::from_iter(counted.iter().map(name_of).map(mask));
             let logs = names.iter().zip(counted).map(|(name, it)| (name.as_str(), &it.log));
             summarize(&Vec::from_iter(logs), self.places.start)
         })
