@@ -154,7 +154,7 @@ class Serving(unittest.TestCase):
 
         browser = self.enterContext(contextlib.closing(Browser()))
         browser.call("Page.navigate", url=f"{cluster.controllers[0].url}/#/jobs/{job}")
-        browser.sees("Sign in")
+        browser.wait("document.activeElement?.type === 'password'")
         browser.type(self.token)
         browser.press("Enter")
         link = f"document.querySelector('a[href=\"{url}\"]')"
