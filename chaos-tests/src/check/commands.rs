@@ -119,6 +119,7 @@ pub enum Command {
     SettleWorker {},
     DrainWorker {},
     ChangeTokens(serde::de::IgnoredAny),
+    ChangeSecrets(serde::de::IgnoredAny),
     ChangeLab(serde::de::IgnoredAny),
     RaiseFeatureLevel {
         level: u32,

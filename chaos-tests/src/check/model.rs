@@ -151,6 +151,7 @@ impl Model {
             | Command::SettleWorker {}
             | Command::DrainWorker {}
             | Command::ChangeTokens(_)
+            | Command::ChangeSecrets(_)
             | Command::ChangeLab(_)
             | Command::SetRenewers {}
             | Command::DropRunLease {}
